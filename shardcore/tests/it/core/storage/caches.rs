@@ -34,17 +34,9 @@ pub(super) fn cache_route() -> Arc<StreamRoute> {
 pub(super) fn serve(broker: &mut TestBroker, mut found: Vec<LogState>) {
     let route = cache_route();
     for key in route.log_keys(ShardIndex(0)) {
-        let source = match found.iter().position(|log| log.key == key) {
-            Some(at) => LogSource::Recovered(Box::new(found.swap_remove(at))),
-            None => LogSource::New,
-        };
-        broker.cores[0]
-            .handle_admin(broker.now, ToCore::Logs([LogOrder::Open { key, volume: 0, source }].into()));
+        broker.open_log(0, key, &mut found);
     }
-    let routes = Arc::new(Routes::new(1, [route], [Arc::from("t")]));
-    for core in &mut broker.cores {
-        core.handle_admin(broker.now, ToCore::Routes(Arc::clone(&routes)));
-    }
+    broker.set_routes(Routes::new(1, [route], [Arc::from("t")]));
 }
 
 pub(super) fn open(policy: Fsync) -> TestBroker {
@@ -55,9 +47,8 @@ pub(super) fn open(policy: Fsync) -> TestBroker {
 }
 
 /// The process dies, and another one serves the cache.
-pub(super) fn restart(mut broker: TestBroker, policy: Fsync) -> TestBroker {
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, policy, 1);
+pub(super) fn restart(broker: TestBroker, policy: Fsync) -> TestBroker {
+    let (mut broker, logs) = broker.kill_and_recover(policy);
     serve(&mut broker, logs);
     broker.run(Duration::from_millis(50));
     broker
@@ -93,8 +84,15 @@ pub(super) fn key(number: usize) -> Bytes {
 }
 
 pub(super) fn put(number: usize, value: &[u8]) -> Request {
-    let (value, condition) = (Bytes::copy_from_slice(value), Condition::Always);
-    Request::CachePut { key: key(number), value, ttl_ms: None, condition }
+    put_with(number, value, None, Condition::Always)
+}
+
+pub(super) fn put_with(number: usize, value: &[u8], ttl_ms: Option<u64>, condition: Condition) -> Request {
+    Request::CachePut { key: key(number), value: Bytes::copy_from_slice(value), ttl_ms, condition }
+}
+
+pub(super) fn add(counter: usize, delta: i64) -> Request {
+    Request::CounterAdd { key: key(counter), delta, number: None }
 }
 
 pub(super) fn get(number: usize) -> Request {
@@ -162,7 +160,7 @@ fn keys_and_counters_are_listed_page_by_page_and_those_that_stay_once() {
     let mut broker = open(Fsync::OnCommit);
     for number in 0..KEYS {
         send(&mut broker, 1, put(number, b"v"));
-        send(&mut broker, 1, Request::CounterAdd { key: key(number), delta: -(number as i64), number: None });
+        send(&mut broker, 1, add(number, -(number as i64)));
     }
     let (brief, value) = (Bytes::from_static(b"brief"), Bytes::from_static(b"v"));
     let condition = Condition::Always;
@@ -208,11 +206,7 @@ fn values_counters_and_versions_are_there_after_a_kill() {
         let mut broker = open(policy);
         for number in 0..300 {
             send(&mut broker, 1, put(number % 100, format!("v{number}").as_bytes()));
-            send(
-                &mut broker,
-                2,
-                Request::CounterAdd { key: key(number % 3), delta: number as i64, number: None },
-            );
+            send(&mut broker, 2, add(number % 3, number as i64));
             broker.run(Duration::from_millis(1));
         }
         broker.run(Duration::from_millis(20));
@@ -233,12 +227,7 @@ fn values_counters_and_versions_are_there_after_a_kill() {
         assert_eq!(call(&mut broker, Request::CounterGet { key: key(9) }), Reply::Sum(None));
         // A version outlives the process, and so do conditions on it.
         let Reply::Value { version: Some(version), .. } = call(&mut broker, get(8)) else { panic!() };
-        let at = |condition| Request::CachePut {
-            key: key(8),
-            value: Bytes::from_static(b"new"),
-            ttl_ms: None,
-            condition,
-        };
+        let at = |condition| put_with(8, b"new", None, condition);
         let unmet = Reply::Condition { applied: false, version: Some(version) };
         assert_eq!(call(&mut broker, at(Condition::Absent)), unmet);
         assert_eq!(call(&mut broker, at(Condition::Version(Offset(version.0 + 1)))), unmet);
@@ -259,8 +248,7 @@ fn requests_are_returned_until_the_logs_are_loaded() {
     }
     broker.run(Duration::from_millis(50));
     assert_eq!(take_replies(&mut broker).len(), 50);
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+    let (mut broker, logs) = broker.kill_and_recover(Fsync::OnCommit);
     serve(&mut broker, logs);
     broker.turn_once();
     send(&mut broker, 5, get(1));
@@ -278,9 +266,7 @@ fn fail_reads(broker: &mut TestBroker, count: u32) -> std::rc::Rc<std::cell::Cel
     broker.disk.choose_faults(move |op| {
         let segment = op.path.is_some_and(|path| path.as_str().contains("shards/"));
         let fails = segment && op.kind == OpKind::Read && failures_left.get() > 0;
-        fails
-            .then(|| failures_left.set(failures_left.get() - 1))
-            .map(|()| Fault::Error(DiskError::Io { errno: 5 }))
+        fails.then(|| failures_left.set(failures_left.get() - 1)).map(|()| IO_ERROR)
     });
     left
 }
@@ -291,10 +277,8 @@ fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause(
     for fails in [1, 2, 5] {
         let mut broker = open(Fsync::OnCommit);
         assert_eq!(call(&mut broker, put(1, b"one")), Reply::Written);
-        let add = Request::CounterAdd { key: key(1), delta: 7, number: None };
-        assert_eq!(call(&mut broker, add), Reply::Sum(Some(7)));
-        broker.disk.kill();
-        let (mut broker, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+        assert_eq!(call(&mut broker, add(1, 7)), Reply::Sum(Some(7)));
+        let (mut broker, logs) = broker.kill_and_recover(Fsync::OnCommit);
         let left = fail_reads(&mut broker, fails);
         serve(&mut broker, logs);
         broker.run(Duration::from_millis(100));
@@ -313,8 +297,7 @@ fn logs_that_cannot_be_read_when_a_cache_is_opened_are_read_again_after_a_pause(
 fn loading_logs_from_an_unreadable_disk_backs_off() {
     let mut broker = open(Fsync::OnCommit);
     assert_eq!(call(&mut broker, put(1, b"one")), Reply::Written);
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+    let (mut broker, logs) = broker.kill_and_recover(Fsync::OnCommit);
     let left = fail_reads(&mut broker, u32::MAX);
     serve(&mut broker, logs);
     let tries = |broker: &mut TestBroker, time| {
@@ -355,12 +338,7 @@ fn values_that_are_only_in_the_log_are_read_from_there() {
 #[test]
 fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     let mut broker = open(Fsync::OnCommit);
-    let put_with_ttl = |ttl_ms| Request::CachePut {
-        key: key(1),
-        value: Bytes::from_static(b"v"),
-        ttl_ms: Some(ttl_ms),
-        condition: Condition::Always,
-    };
+    let put_with_ttl = |ttl_ms| put_with(1, b"v", Some(ttl_ms), Condition::Always);
     assert_eq!(call(&mut broker, put_with_ttl(0)), Reply::Written);
     assert_eq!(value(&mut broker, 1), None, "it was over at once");
     let Reply::Refused(RequestRefused::Invalid(why)) = call(&mut broker, put_with_ttl(u64::MAX)) else {
@@ -369,7 +347,7 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     assert!(why.contains("is too long"), "{why}");
     assert_eq!(call(&mut broker, put_with_ttl(1_000_000)), Reply::Written);
     assert_eq!(value(&mut broker, 1), Some(b"v".to_vec()));
-    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| add(1, delta);
     assert_eq!(call(&mut broker, add(i64::MAX)), Reply::Sum(Some(i64::MAX)));
     let Reply::Refused(RequestRefused::Invalid(why)) = call(&mut broker, add(1)) else { panic!() };
     assert!(why.contains("64 bits"), "{why}");
@@ -387,16 +365,7 @@ fn a_ttl_starts_when_its_put_arrives_even_on_an_idle_core() {
     broker.turn();
     broker.unix_ms += 60_000;
     let value = Bytes::from_static(b"one");
-    send(
-        &mut broker,
-        1,
-        Request::CachePut {
-            key: key(1),
-            value: value.clone(),
-            ttl_ms: Some(10_000),
-            condition: Condition::Always,
-        },
-    );
+    send(&mut broker, 1, put_with(1, &value, Some(10_000), Condition::Always));
     broker.run(Duration::from_millis(20));
     assert_eq!(take_replies(&mut broker), [(1, Some(Reply::Written))]);
     broker.unix_ms += 9_000;
@@ -410,12 +379,9 @@ fn a_ttl_starts_when_its_put_arrives_even_on_an_idle_core() {
 fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
     let mut broker = open(Fsync::OnCommit);
     assert_eq!(call(&mut broker, put(1, b"one")), Reply::Written);
-    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| add(1, delta);
     assert_eq!(call(&mut broker, add(1)), Reply::Sum(Some(1)));
-    broker.disk.choose_faults(|op| {
-        let slot = op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.inject_in("slots/", OpKind::Write, IO_ERROR);
     let unknown = Reply::Refused(RequestRefused::Unknown(UnknownOutcome::LogFailed));
     send(&mut broker, 1, put(1, b"two"));
     send(&mut broker, 2, add(5));
@@ -436,9 +402,7 @@ fn a_failed_write_leaves_the_outcome_unknown_and_reads_go_on() {
 fn a_stalled_disk_is_reported_and_writes_without_room_are_refused_in_time() {
     let mut broker = open(Fsync::OnCommit);
     assert_eq!(call(&mut broker, put(0, b"x")), Reply::Written);
-    broker
-        .disk
-        .choose_faults(|op| (op.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(200))));
+    broker.inject(OpKind::Write, Fault::Stall(Duration::from_secs(200)));
     // More than the limit on writes in flight.
     for number in 0..400 {
         send(&mut broker, number, put(number as usize, &[1; 200_000]));
@@ -470,8 +434,7 @@ fn a_deleted_cache_takes_its_logs_along_and_answers_what_it_owes() {
     let routes = Arc::new(Routes::new(2, [], [Arc::from("t")]));
     broker.cores[0].handle_admin(broker.now, ToCore::Routes(routes));
     for key in cache_route().log_keys(ShardIndex(0)) {
-        let order = LogOrder::Delete { key, volume: 0, source: LogSource::New };
-        broker.cores[0].handle_admin(broker.now, ToCore::Logs([order].into()));
+        broker.order(0, LogOrder::Delete { key, volume: 0, source: LogSource::New });
     }
     broker.run(Duration::from_millis(50));
     let gone = Reply::Refused(RequestRefused::NotWritten(NotWritten::Deleted));
@@ -529,7 +492,7 @@ fn a_repeated_idempotent_add_counts_once_even_after_a_kill() {
 #[test]
 fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     let mut broker = open(Fsync::OnCommit);
-    let add = |delta| Request::CounterAdd { key: key(1), delta, number: None };
+    let add = |delta| add(1, delta);
     assert_eq!(call(&mut broker, add(5)), Reply::Sum(Some(5)));
     assert_eq!(call(&mut broker, put(1, b"one")), Reply::Written);
     send(&mut broker, 1, add(2));
@@ -543,10 +506,7 @@ fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     }
     let mut route = StreamRoute::clone(&cache_route());
     route.owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
-    let routes = Arc::new(Routes::new(2, [Arc::new(route)], [Arc::from("t")]));
-    for core in &mut broker.cores {
-        core.handle_admin(broker.now, ToCore::Routes(Arc::clone(&routes)));
-    }
+    broker.set_routes(Routes::new(2, [Arc::new(route)], [Arc::from("t")]));
     broker.run(Duration::from_millis(50));
     broker.outputs.clear();
     for (token, request) in [(3, get(1)), (4, get(2)), (5, add(1))] {
@@ -568,8 +528,8 @@ fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
 fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_go_on() {
     let mut broker = open(Fsync::None);
     let limits = CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() };
-    broker.cores[0].env_mut().limits = Arc::new(limits);
-    let add = |number| Request::CounterAdd { key: key(number), delta: 1, number: None };
+    broker.set_limits(limits);
+    let add = |number| add(number, 1);
     let mut taken = 0;
     while call(&mut broker, add(taken)) == Reply::Sum(Some(1))
         && call(&mut broker, put(taken, b"v")) == Reply::Written
@@ -584,8 +544,7 @@ fn keys_in_logs_take_no_more_memory_than_there_is_for_them_and_those_there_are_g
     assert_eq!(call(&mut broker, add(3)), Reply::Sum(Some(2)));
     // The logs are loaded in full, regardless of the memory limit. Deleting keys then frees room.
     let mut broker = restart(broker, Fsync::None);
-    broker.cores[0].env_mut().limits =
-        Arc::new(CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() });
+    broker.set_limits(CoreLimits { keys_bytes_max: 100_000, ..CoreLimits::default() });
     broker.run(Duration::from_millis(100));
     assert_eq!(value(&mut broker, 3), Some(b"new".to_vec()));
     assert!(limit(call(&mut broker, put(taken, b"v"))));
@@ -618,8 +577,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
     };
     let mut broker = open(Fsync::OnCommit);
     call(&mut broker, put(1, b"one"));
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+    let (mut broker, logs) = broker.kill_and_recover(Fsync::OnCommit);
     assert_eq!(served(&mut broker), [false; 2], "before it is assigned");
     serve(&mut broker, logs);
     assert_eq!(served(&mut broker), [false; 2], "while it replays");
@@ -636,9 +594,7 @@ fn immediate_and_queued_gets_are_admitted_alike() {
 #[test]
 fn a_cache_opens_after_the_creation_of_both_its_logs_failed() {
     let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker
-        .disk
-        .choose_faults(|op| (op.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 })));
+    broker.inject(OpKind::MakeDir, IO_ERROR);
     serve(&mut broker, Vec::new());
     broker.run(Duration::from_millis(20));
     broker.disk.choose_faults(|_| None);

@@ -5,7 +5,7 @@ use felix_datapath::projection::cache::Condition;
 use felix_datapath::projection::group::Seek;
 use felix_datapath::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 
-use super::caches::{call, delete, get, key, put, send, serve, take_replies};
+use super::caches::{call, delete, get, key, put, put_with, send, serve, take_replies};
 use super::*;
 
 const KEYS: usize = 100;
@@ -41,8 +41,7 @@ impl History {
         self.writes.push((of, (!deletes).then_some(number)));
         let add = self.adds.len();
         let counter = rng.below(KEYS as u64) as usize;
-        let request = Request::CounterAdd { key: key(counter), delta: 1, number: None };
-        send(broker, 2 * add as u64 + 1, request);
+        send(broker, 2 * add as u64 + 1, caches::add(counter, 1));
         self.adds.push(counter);
     }
 
@@ -149,9 +148,7 @@ fn what_was_settled_is_there_after_an_end_at_any_moment_of_compaction_and_nothin
     for (seed, policy) in (0..9).zip([Fsync::OnCommit, Fsync::Periodic, Fsync::None].into_iter().cycle()) {
         println!("seed {seed} {policy:?}");
         let mut rng = SimRng::new(seed);
-        let mut broker = TestBroker::new(policy);
-        serve(&mut broker, Vec::new());
-        broker.run(Duration::from_millis(20));
+        let mut broker = caches::open(policy);
         let (mut history, mut boot) = (History::default(), 1);
         for _ in 0..6 {
             let end = broker.now + Duration::from_millis(800 + rng.below(1_500));
@@ -175,9 +172,7 @@ fn what_was_settled_is_there_after_an_end_at_any_moment_of_compaction_and_nothin
 fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
     for policy in [Fsync::OnCommit, Fsync::Periodic, Fsync::None] {
         let mut rng = SimRng::new(5);
-        let mut broker = TestBroker::new(policy);
-        serve(&mut broker, Vec::new());
-        broker.run(Duration::from_millis(20));
+        let mut broker = caches::open(policy);
         let mut history = History::default();
         let mut most = 0;
         for _ in 0..3_000 {
@@ -205,8 +200,7 @@ fn a_log_that_is_rewritten_for_long_stays_short_in_every_policy() {
 
 /// A single core on a disk of `bytes`.
 fn small_disk(bytes: u64) -> TestBroker {
-    let disk = SimDisk::new(1, &[bytes], DiskFaults::none(Duration::from_micros(100)));
-    let (mut broker, _) = TestBroker::over(disk, Fsync::OnCommit, 1);
+    let (mut broker, _) = TestBroker::over(empty_disk(bytes), Fsync::OnCommit, 1);
     serve(&mut broker, Vec::new());
     broker.run(Duration::from_millis(20));
     broker
@@ -250,15 +244,9 @@ fn compaction_frees_a_full_volume_and_writes_resume() {
 #[test]
 fn what_expired_or_was_deleted_does_not_come_back_when_its_log_is_compacted() {
     let mut broker = small_disk(256 * MIB);
-    let put_with_ttl = |number: usize, ttl_ms| Request::CachePut {
-        key: key(number),
-        value: value_of(number).into(),
-        ttl_ms,
-        condition: Condition::Always,
-    };
     for number in 0..300 {
         let ttl = (number % 3 == 0).then_some(1_000);
-        send(&mut broker, number as u64, put_with_ttl(number, ttl));
+        send(&mut broker, number as u64, put_with(number, &value_of(number), ttl, Condition::Always));
     }
     broker.run(Duration::from_millis(50));
     for number in (1..300).step_by(3) {
@@ -294,10 +282,7 @@ fn damage_that_compaction_meets_stops_it_and_nothing_goes() {
         }
         broker.run(Duration::from_millis(20));
     }
-    broker.disk.choose_faults(|disk_op| {
-        let segment = disk_op.path.is_some_and(|path| path.as_str().contains("shards/"));
-        (segment && disk_op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.inject_in("shards/", OpKind::Read, IO_ERROR);
     for round in 8..40 {
         for number in 0..100 {
             send(&mut broker, number as u64, put(number, &value_of(round)));
@@ -336,7 +321,7 @@ fn a_log_of_groups_stays_short_and_what_was_acked_does_not_come_again() {
                     groups::send(&mut broker, offset, GroupWhat::Ack { offset: Offset(offset), count: 1 });
                 }
                 broker.run(Duration::from_millis(5));
-                for (offset, reply) in groups::take_replies(&mut broker) {
+                for (offset, reply) in broker.replies() {
                     assert_eq!(reply, Reply::Written);
                     acked.push(offset);
                 }

@@ -2,26 +2,17 @@
 
 use super::*;
 
-/// Makes slot writes take `stall` from now on.
-fn stall_rounds(broker: &mut TestBroker, stall: Duration) {
-    broker.disk.choose_faults(move |disk_op| {
-        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Stall(stall))
-    });
-}
-
 #[test]
 fn a_publish_to_a_stalled_disk_has_an_unknown_outcome_but_is_stored() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let number = Some((ProducerId(7), Sequence(0)));
     assert_eq!(broker.stored(0, None), 0);
-    stall_rounds(&mut broker, Duration::from_secs(30));
+    broker.inject_in("slots/", OpKind::Write, Fault::Stall(Duration::from_secs(30)));
     broker.publish(0, 1, None);
     broker.run(Duration::from_secs(31));
     assert_eq!(broker.settled(), [(1, Some(1))], "a stall of half a minute ends well");
     broker.run(Duration::from_secs(31));
-    stall_rounds(&mut broker, Duration::from_secs(100));
+    broker.inject_in("slots/", OpKind::Write, Fault::Stall(Duration::from_secs(100)));
     broker.publish(0, 2, None);
     broker.publish(0, 3, number);
     broker.run(Duration::from_secs(20));
@@ -43,7 +34,7 @@ fn a_publish_to_a_stalled_disk_has_an_unknown_outcome_but_is_stored() {
     // The duplicate of the idempotent publish arrived later.
     broker.run(Duration::from_secs(20));
     assert_eq!(broker.settled(), [(4, None)]);
-    stall_rounds(&mut broker, Duration::ZERO);
+    broker.inject_in("slots/", OpKind::Write, Fault::Stall(Duration::ZERO));
     broker.run(Duration::from_secs(100));
     assert_eq!(broker.settled(), [], "each was answered once");
     assert_eq!(broker.read(0, 0), [0, 1, 2, 3]);

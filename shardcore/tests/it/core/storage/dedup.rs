@@ -15,13 +15,6 @@ use super::compaction::disk_use;
 use super::*;
 
 const POLICY: Fsync = Fsync::OnCommit;
-const MS: Duration = Duration::from_millis(1);
-
-fn stream() -> TestBroker {
-    let mut broker = TestBroker::new(POLICY);
-    broker.serve(0, LogSource::New);
-    broker
-}
 
 /// Sends a record for each letter, which is its id. A dash has no id.
 fn submit(broker: &mut TestBroker, ids: &str, sequence: Option<u64>) {
@@ -58,14 +51,13 @@ pub(super) fn publish(broker: &mut TestBroker, ids: &str, sequence: Option<u64>)
 }
 
 pub(super) fn limit_ids(broker: &mut TestBroker, count: usize) {
-    broker.cores[0].env_mut().limits =
-        Arc::new(CoreLimits { state_bytes_max: count * ID_BYTES, ..CoreLimits::default() });
+    broker.set_limits(CoreLimits { state_bytes_max: count * ID_BYTES, ..CoreLimits::default() });
     broker.run(MS * 200);
 }
 
 #[test]
 fn a_duplicate_is_reported_only_once_its_original_is_durable() {
-    let mut broker = stream();
+    let mut broker = TestBroker::leading(POLICY, 0);
     for (ids, sequence) in [("aba", Some(0)), ("b", None), ("aba", Some(0))] {
         submit(&mut broker, ids, sequence);
         broker.turn();
@@ -76,7 +68,7 @@ fn a_duplicate_is_reported_only_once_its_original_is_durable() {
 
 #[test]
 fn a_retried_batch_with_duplicates_gets_its_first_reply_after_a_restart() {
-    let mut broker = stream();
+    let mut broker = TestBroker::leading(POLICY, 0);
     assert_eq!(publish(&mut broker, "ab", None), "0");
     assert_eq!(publish(&mut broker, "ba", Some(0)), "none 0=1 1=0");
     assert_eq!(publish(&mut broker, "a", Some(1)), "none 0=0");
@@ -96,7 +88,7 @@ fn a_retried_batch_with_duplicates_gets_its_first_reply_after_a_restart() {
 
 #[test]
 fn ids_expire_and_early_eviction_is_reported() {
-    let mut broker = stream();
+    let mut broker = TestBroker::leading(POLICY, 0);
     let gauges = |broker: &mut TestBroker| {
         [Counter::DedupIds, Counter::DedupWindowsShortened]
             .map(|gauge| broker.cores[0].env_mut().counters.get(gauge))

@@ -13,10 +13,9 @@ type Times = Vec<(Offset, u64)>;
 
 /// An empty log whose segments are large enough to get index files.
 fn empty() -> TestBroker {
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
     let large =
         || StoreSettings { segment_bytes_first: 2 * MIB, segment_bytes_max: 2 * MIB, ..settings(POLICY) };
-    let (mut broker, _) = TestBroker::over_with(disk, &large, 1);
+    let mut broker = TestBroker::with_settings(&large);
     broker.serve(0, LogSource::New);
     broker.unix_ms = APPENDED_MS;
     broker
@@ -68,7 +67,7 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
             check(&mut broker, &model);
             let before = model[model.len() / 5].0;
             let requested = broker.now;
-            super::saved_ids::trim(&mut broker, before.0);
+            broker.trim(before.0, TrimState::Keep);
             assert!(
                 broker.now <= requested + Duration::from_millis(100),
                 "{requested:?} to {:?}",
@@ -87,8 +86,7 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
 
 #[test]
 fn a_commit_counts_with_its_append_time_and_skipped_offsets_do_not_count() {
-    let mut broker = TestBroker::new(Fsync::Periodic);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::Periodic, 0);
     let mut model = Times::new();
     publish(&mut broker, &mut model, &[Some(10)], 8);
     broker.run(Duration::from_secs(1));

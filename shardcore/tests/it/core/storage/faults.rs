@@ -4,35 +4,23 @@ use super::*;
 
 #[test]
 fn writes_to_a_volume_that_is_nearly_full_are_refused_and_go_on_when_there_is_space() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
-    broker.publish(0, 0, None);
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(0, Some(0))]);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     broker.disk.set_volume_bytes(VolumeId(0), 12 * MIB);
     broker.run(Duration::from_secs(2));
-    broker.publish(0, 1, None);
-    broker.run(Duration::from_millis(20));
-    let outputs = std::mem::take(&mut broker.outputs);
+    let output = broker.publish_and_wait(1, None);
     assert!(
-        matches!(
-            outputs[..],
-            [ShardOutput::Refused { token: JobToken(1), why: NotWritten::NoSpace { volume: 0 } }]
-        ),
-        "{outputs:?}"
+        matches!(output, ShardOutput::Refused { token: JobToken(1), why: NotWritten::NoSpace { volume: 0 } }),
+        "{output:?}"
     );
     assert_eq!(broker.read(0, 0), [0], "reading goes on");
     broker.disk.set_volume_bytes(VolumeId(0), 256 * MIB);
     broker.run(Duration::from_secs(2));
-    broker.publish(0, 2, None);
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(2, Some(1))]);
+    assert_eq!(broker.stored(2, None), 1);
 }
 
 #[test]
 fn a_missing_volume_directory_is_not_reported_as_full_and_recovers() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     broker.disk.choose_faults(|op| {
         let by_name =
             matches!(op.kind, OpKind::Open | OpKind::Rename | OpKind::Unlink | OpKind::List | OpKind::Space);
@@ -65,16 +53,13 @@ fn a_missing_volume_directory_is_not_reported_as_full_and_recovers() {
 
 #[test]
 fn an_unreadable_range_is_reported_and_other_reads_continue() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for token in 0..20 {
         broker.publish(0, token, None);
     }
     broker.run(Duration::from_millis(20));
     let mut broker = broker.restart(Fsync::OnCommit);
-    broker
-        .disk
-        .choose_faults(|op| (op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 })));
+    broker.inject(OpKind::Read, IO_ERROR);
     let token = SubToken(1);
     broker.submit(0, ShardInput::Subscribe { token, start: Start::Earliest, hold: false });
     broker.submit(0, ShardInput::Pull { reader: Reader::CatchUp(token), from: Offset(3), bytes_max: 4_096 });
@@ -83,19 +68,12 @@ fn an_unreadable_range_is_reported_and_other_reads_continue() {
         |output: &ShardOutput| matches!(output, ShardOutput::PageLost { why: PageLoss::Unreadable, .. });
     assert!(broker.outputs.iter().any(lost), "{:?}", broker.outputs);
     broker.outputs.clear();
-    broker.publish(0, 20, None);
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(20, Some(20))]);
+    assert_eq!(broker.stored(20, None), 20);
 }
 
 #[test]
 fn a_damaged_batch_ends_reading_with_its_range_and_what_is_behind_is_served() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
-    for token in 0..20 {
-        assert_eq!(broker.stored(token, None), token);
-    }
-    let mut broker = broker.restart_damaged(Fsync::OnCommit, 7);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 20).restart_damaged(Fsync::OnCommit, 7);
     let token = SubToken(1);
     broker.submit(0, ShardInput::Subscribe { token, start: Start::Earliest, hold: false });
     broker.run(Duration::from_millis(20));
@@ -121,8 +99,7 @@ fn a_damaged_batch_ends_reading_with_its_range_and_what_is_behind_is_served() {
 
 #[test]
 fn an_idempotent_publish_is_refused_only_if_its_batches_may_be_in_the_damage() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let of = |producer, sequence| Some((ProducerId(producer), Sequence(sequence)));
     let sent = [of(7, 0), of(7, 1), of(8, 0), None, of(8, 1), of(9, 0), of(7, 2)];
     for (token, producer) in (0..).zip(sent) {
@@ -149,9 +126,7 @@ fn an_idempotent_publish_is_refused_only_if_its_batches_may_be_in_the_damage() {
     assert_eq!(broker.stored(11, of(fresh, 1)), 11);
     assert_eq!(broker.stored(11, of(fresh, 1)), 11);
     // Retention removes the damaged records.
-    let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-    let logs = broker.cores[0].hosts_mut().logs_mut().expect("logs");
-    logs.engine(at).expect("there").move_start(at.log, Offset(5));
+    broker.move_start(5);
     broker.run(Duration::from_millis(20));
     assert_eq!(broker.stored(12, of(77, 0)), 12);
 }

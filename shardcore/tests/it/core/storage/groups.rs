@@ -17,8 +17,6 @@ use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
 
-const MS: Duration = Duration::from_millis(1);
-
 /// A core that leads the shard, with `records` records that each contain their offset.
 pub(super) fn broker(policy: Fsync, records: u64) -> TestBroker {
     let mut broker = TestBroker::new(policy);
@@ -34,32 +32,23 @@ pub(super) fn broker(policy: Fsync, records: u64) -> TestBroker {
 
 /// Allows the core to open the groups log.
 pub(super) fn grant(broker: &mut TestBroker, found: &mut Vec<LogState>) {
-    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Groups, ShardIndex(0));
-    let source = match found.iter().position(|log| log.key == key) {
-        Some(at) => LogSource::Recovered(Box::new(found.swap_remove(at))),
-        None => LogSource::New,
-    };
-    broker.cores[0]
-        .handle_admin(broker.now, ToCore::Logs([LogOrder::Open { key, volume: 0, source }].into()));
+    broker.open_log(0, broker.log_key(LogRole::Groups), found);
 }
 
-pub(super) fn restart(mut broker: TestBroker, policy: Fsync) -> TestBroker {
-    broker.disk.kill();
-    let (mut next, mut logs) = TestBroker::over(broker.disk, policy, 1);
+pub(super) fn restart(broker: TestBroker, policy: Fsync) -> TestBroker {
+    let (mut next, mut logs) = broker.kill_and_recover(policy);
     grant(&mut next, &mut logs);
     let log = logs.into_iter().find(|log| log.end.0 > 0).expect("the log of the records");
     next.serve(0, LogSource::Recovered(Box::new(log)));
     next
 }
 
+pub(super) fn request(group: &str, lease: Option<LeaseId>, what: GroupWhat) -> Request {
+    Request::Group(Box::new(GroupRequest { group: group.into(), lease, fence: Fence::default(), what }))
+}
+
 pub(super) fn send(broker: &mut TestBroker, token: u64, what: GroupWhat) {
-    let request = Request::Group(Box::new(GroupRequest {
-        group: "g".into(),
-        lease: None,
-        fence: Fence::default(),
-        what,
-    }));
-    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
+    broker.request(token, request("g", None, what));
 }
 
 pub(super) fn poll(most: u32, wait: Duration) -> GroupWhat {
@@ -79,15 +68,6 @@ pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat
     }
 }
 
-pub(super) fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
-    let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
-        ShardOutput::Replied { token, reply } => Some((token.0, reply)),
-        ShardOutput::Published { .. } => None,
-        other => panic!("another answer: {other:?}"),
-    });
-    replies.collect()
-}
-
 /// Sends a request as a core does, retrying while it is returned because the groups log is loading.
 pub(super) fn call(broker: &mut TestBroker, what: GroupWhat) -> Reply {
     send(broker, 1, what.clone());
@@ -103,7 +83,7 @@ pub(super) fn call(broker: &mut TestBroker, what: GroupWhat) -> Reply {
         send(broker, 1, what);
         broker.run(MS * 30);
     }
-    let replies = take_replies(broker);
+    let replies = broker.replies();
     let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
     reply.clone()
 }
@@ -191,7 +171,7 @@ fn polls_at_once_share_what_was_read_ahead_and_each_record_is_handed_out_once() 
     broker.run(MS * 5_000);
     (0..8).for_each(|token| send(&mut broker, token, poll(40, Duration::ZERO)));
     broker.run(MS * 100);
-    let mut got: Vec<_> = take_replies(&mut broker).iter().flat_map(|(_, reply)| records(reply)).collect();
+    let mut got: Vec<_> = broker.replies().iter().flat_map(|(_, reply)| records(reply)).collect();
     got.sort_unstable();
     assert!(got.iter().copied().eq((1..321).map(|at| (at, at, 1))), "{got:?}");
     assert_eq!(reads.load(Ordering::Relaxed), 2, "one for these, and one ahead of those that come");
@@ -208,15 +188,14 @@ fn a_log_of_groups_that_cannot_be_read_is_read_again_after_a_pause() {
     let mut broker = broker(Fsync::OnCommit, 3);
     assert_eq!(polled(&mut broker, 2).len(), 2);
     ack(&mut broker, 0);
-    broker.disk.kill();
-    let (mut next, mut logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+    let (mut next, mut logs) = broker.kill_and_recover(Fsync::OnCommit);
     grant(&mut next, &mut logs);
     let log = logs.into_iter().find(|log| log.end.0 > 0).expect("the log of the records");
     let mut fails = 2;
     next.disk.choose_faults(move |disk_op| {
         let hit = fails > 0 && disk_op.kind == OpKind::Read;
         fails -= u32::from(hit);
-        hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+        hit.then_some(IO_ERROR)
     });
     next.serve(0, LogSource::Recovered(Box::new(log)));
     send(&mut next, 1, GroupWhat::Describe);
@@ -236,9 +215,9 @@ fn an_ack_is_answered_when_it_is_durable_and_not_before() {
     for _ in 0..10 {
         broker.turn();
     }
-    assert_eq!(take_replies(&mut broker), [], "the disk has not answered");
+    assert_eq!(broker.replies(), [], "the disk has not answered");
     broker.run(MS * 30);
-    assert_eq!(take_replies(&mut broker), [(7, Reply::Written)]);
+    assert_eq!(broker.replies(), [(7, Reply::Written)]);
 }
 
 #[test]
@@ -247,24 +226,24 @@ fn a_waiting_poll_is_woken_by_a_record_or_answered_empty_at_its_time_or_when_nob
     assert_eq!(polled(&mut broker, 9), [(0, 0, 1)]);
     send(&mut broker, 5, poll(9, MS * 5_000));
     broker.run(MS * 1_000);
-    assert_eq!(take_replies(&mut broker), []);
+    assert_eq!(broker.replies(), []);
     broker.publish(0, 1, None);
     broker.run(MS * 30);
-    let woken = take_replies(&mut broker);
+    let woken = broker.replies();
     assert_eq!((woken[0].0, records(&woken[0].1)), (5, vec![(1, 1, 1)]));
     send(&mut broker, 6, poll(9, MS * 500));
     broker.run(MS * 490);
-    assert_eq!(take_replies(&mut broker), []);
+    assert_eq!(broker.replies(), []);
     broker.run(MS * 40);
-    assert_eq!(take_replies(&mut broker), [(6, Reply::Polled(Vec::new()))]);
+    assert_eq!(broker.replies(), [(6, Reply::Polled(Vec::new()))]);
     send(&mut broker, 7, poll(9, MS * 20_000));
     broker.run(MS * 10);
     broker.submit(0, ShardInput::Cancel { token: RequestToken(7) });
     broker.run(MS * 10);
-    assert_eq!(take_replies(&mut broker), [(7, Reply::Polled(Vec::new()))]);
+    assert_eq!(broker.replies(), [(7, Reply::Polled(Vec::new()))]);
     broker.publish(0, 2, None);
     broker.run(MS * 30);
-    assert_eq!(take_replies(&mut broker), [], "it takes no record along");
+    assert_eq!(broker.replies(), [], "it takes no record along");
     assert_eq!(polled(&mut broker, 9), [(2, 2, 1)]);
     assert!(broker.cores[0].hosts().groups().next().unwrap().is_idle());
 }
@@ -381,18 +360,9 @@ fn listed(broker: &mut TestBroker, permissions: &[&str], after: &str) -> (Vec<St
         issue: Default::default(),
     });
     let managed = who.managed_groups(("t", "n", "s")).unwrap().get().clone();
-    let request = GroupRequest {
-        group: after.into(),
-        lease: None,
-        fence: Fence::default(),
-        what: GroupWhat::List(managed),
-    };
-    broker.submit(
-        0,
-        ShardInput::Request { token: RequestToken(9), request: Request::Group(Box::new(request)) },
-    );
+    broker.request(9, request(after, None, GroupWhat::List(managed)));
     broker.run(MS * 30);
-    let replies = take_replies(broker);
+    let replies = broker.replies();
     let [(9, Reply::Groups(page))] = &replies[..] else { panic!("{replies:?}") };
     (page.groups.iter().map(|(name, _)| name.to_string()).collect(), page.more)
 }
@@ -405,17 +375,10 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
     let name = |number: usize| format!("g{number:03}");
     let names: Vec<String> = (0..GROUP_LIST_MAX + 3).map(name).collect();
     for name in &names {
-        let what = GroupWhat::Seek { to: Seek::Earliest, if_new: true };
-        let request = Request::Group(Box::new(GroupRequest {
-            group: name.as_str().into(),
-            lease: None,
-            fence: Fence::default(),
-            what,
-        }));
-        broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
+        broker.request(1, request(name, None, GroupWhat::Seek { to: Seek::Earliest, if_new: true }));
     }
     broker.run(MS * 30);
-    assert_eq!(take_replies(&mut broker).len(), names.len());
+    assert_eq!(broker.replies().len(), names.len());
     let all = ["stream.manage:stream:t/n/*"];
     let (first, rest) = names.split_at(GROUP_LIST_MAX);
     assert_eq!(listed(&mut broker, &all, ""), (first.to_vec(), true));
@@ -429,8 +392,7 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
 
 #[test]
 fn a_damaged_record_becomes_a_dead_letter_and_those_around_it_are_handed_out() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for token in 0..30 {
         broker.publish(0, token, None);
         broker.run(MS * 2);
@@ -457,14 +419,11 @@ fn a_failed_groups_log_is_reported_and_the_stream_continues() {
     send(&mut broker, 10, poll(9, MS * 20_000));
     send(&mut broker, 11, poll(9, MS * 20_000));
     broker.run(MS * 20);
-    take_replies(&mut broker);
-    broker.disk.choose_faults(|disk_op| {
-        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.replies();
+    broker.inject_in("slots/", OpKind::Write, IO_ERROR);
     send(&mut broker, 1, GroupWhat::Ack { offset: Offset(0), count: 1 });
     broker.run(MS * 50);
-    let replies = take_replies(&mut broker);
+    let replies = broker.replies();
     let unknown = Reply::Refused(RequestRefused::Unknown(UnknownOutcome::LogFailed));
     assert!(replies.contains(&(1, unknown)), "{replies:?}");
     assert!(replies.iter().any(|(token, _)| *token == 11), "a poll does not wait for ever: {replies:?}");
@@ -528,26 +487,16 @@ fn a_group_crosses_the_hole_of_a_power_loss_in_a_few_polls() {
 fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
     let mut broker = broker(Fsync::OnCommit, 5);
     let mut poll_under = |lease: u64| {
-        let request = GroupRequest {
-            group: "g".into(),
-            lease: Some(LeaseId(lease)),
-            fence: Fence::default(),
-            what: poll(1, Duration::ZERO),
-        };
-        let mut reply = None;
         for _ in 0..20 {
-            let token = RequestToken(1);
-            broker
-                .submit(0, ShardInput::Request { token, request: Request::Group(Box::new(request.clone())) });
+            broker.request(1, request("g", Some(LeaseId(lease)), poll(1, Duration::ZERO)));
             broker.run(MS * 30);
             match broker.outputs.pop() {
-                Some(ShardOutput::Replied { reply: replies, .. }) => reply = Some(replies),
-                Some(ShardOutput::RequestReturned { .. }) | None => continue,
+                Some(ShardOutput::Replied { reply, .. }) => return reply,
+                Some(ShardOutput::RequestReturned { .. }) | None => {}
                 other => panic!("another answer: {other:?}"),
             }
-            break;
         }
-        reply.expect("an answer")
+        panic!("no reply under lease {lease}")
     };
     let now_us = 1_000_000;
     assert!(matches!(poll_under(now_us), Reply::Polled(records) if records.len() == 1));
@@ -562,7 +511,7 @@ fn an_expired_group_is_counted_and_stays_deleted_after_a_kill() {
     let mut broker = broker(Fsync::OnCommit, 5);
     let mut limits = CoreLimits::default();
     limits.groups.expiry = Some(MS * 5_000);
-    broker.cores[0].env_mut().limits = Arc::new(limits);
+    broker.set_limits(limits);
     polled(&mut broker, 1);
     ack(&mut broker, 0);
     broker.run(MS * 20_000);

@@ -91,9 +91,8 @@ impl Rig {
         Rig::over((TestBroker::new(Fsync::OnCommit), Vec::new()))
     }
 
-    fn restart(mut self) -> Rig {
-        self.broker.disk.kill();
-        Rig::over(TestBroker::over(self.broker.disk, Fsync::OnCommit, 1))
+    fn restart(self) -> Rig {
+        Rig::over(self.broker.kill_and_recover(Fsync::OnCommit))
     }
 
     fn over((mut broker, found): (TestBroker, Vec<LogState>)) -> Rig {
@@ -138,13 +137,7 @@ impl Rig {
             .collect();
         logs.extend(groups.log_keys(ShardIndex(0)).filter(|_| self.version == 0).map(|key| (0, key)));
         for (core, key) in logs {
-            let at = found.iter().position(|log| log.key == key);
-            let source =
-                at.map_or(LogSource::New, |at| LogSource::Recovered(Box::new(found.swap_remove(at))));
-            self.broker.cores[core].handle_admin(
-                self.broker.now,
-                ToCore::Logs([LogOrder::Open { key, volume: 0, source }].into()),
-            );
+            self.broker.open_log(core, key, &mut found);
         }
         let mut routes = Routes::new(self.version, [topic, groups].map(Arc::new), [Arc::from(TENANT)]);
         let node = NodeId::try_from("b1".to_owned()).unwrap();
@@ -179,10 +172,7 @@ impl Rig {
         self.version += 1;
         let mut routes = Routes::new(self.version, changed, [Arc::from(TENANT)]);
         routes.cluster = self.routes.cluster.clone();
-        let routes = Arc::new(routes);
-        for core in &mut self.broker.cores {
-            core.handle_admin(self.broker.now, ToCore::Routes(Arc::clone(&routes)));
-        }
+        self.broker.set_routes(routes);
         self.run(100);
     }
 

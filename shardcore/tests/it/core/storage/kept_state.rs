@@ -2,19 +2,16 @@
 
 use std::ops::Range;
 
-use felix_datapath::id::RequestToken;
 use felix_datapath::projection::commit::record::StateChange;
-use felix_datapath::shard::request::{Reply, Request, StreamRequest};
+use felix_datapath::shard::request::{Reply, StreamRequest};
 
 use super::streams::{call, commit, put, state};
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const BY_AGE: Retention = Retention { bytes: None, age_ms: Some(3_000) };
 
 fn broker(policy: Fsync, retention: Retention) -> TestBroker {
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let mut broker = TestBroker::over_with(disk, &|| StoreSettings { retention, ..settings(policy) }, 1).0;
+    let mut broker = TestBroker::with_settings(&|| StoreSettings { retention, ..settings(policy) });
     broker.serve(0, LogSource::New);
     broker
 }
@@ -38,17 +35,6 @@ fn pass_time(broker: &mut TestBroker, seconds: u32) {
         broker.unix_ms += 1_000;
         broker.run(SECOND);
     }
-}
-
-fn trim(broker: &mut TestBroker, before: u64, state: TrimState) {
-    let request = Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state }));
-    broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
-    let deadline = broker.now + 20 * SECOND;
-    while broker.outputs.is_empty() && broker.now < deadline {
-        broker.run(Duration::from_millis(1));
-    }
-    let output = broker.outputs.pop();
-    assert!(matches!(output, Some(ShardOutput::Replied { reply: Reply::Trimmed(_), .. })), "{output:?}");
 }
 
 #[test]
@@ -76,7 +62,7 @@ fn a_live_reader_gets_the_records_on_both_sides_of_a_state_batch() {
     broker.run(SECOND);
     broker.outputs.clear();
     assert_eq!(broker.stored(5, None), 1);
-    trim(&mut broker, 1, TrimState::Keep);
+    broker.trim(1, TrimState::Keep);
     let pull = |broker: &mut TestBroker, from| {
         broker.submit(0, ShardInput::Pull { reader: Reader::Live, from: Offset(from), bytes_max: 4_096 });
         broker.run(SECOND);
@@ -94,10 +80,10 @@ fn a_trim_keeps_values_through_a_power_loss_and_a_purge_removes_them_wherever_th
         let mut broker = broker(policy, Retention::default());
         call(&mut broker, commit(0, &[put("old", "1")]));
         call(&mut broker, commit(1, &[put("newer", "2")]));
-        trim(&mut broker, 2, TrimState::Keep);
+        broker.trim(2, TrimState::Keep);
         broker = broker.lose_power(policy);
         assert_eq!((ends(&mut broker), value(&mut broker, "old")), (2..2, Some(("1".into(), 0))));
-        trim(&mut broker, 1, TrimState::Purge);
+        broker.trim(1, TrimState::Purge);
         for _ in 0..2 {
             assert_eq!(
                 [value(&mut broker, "old"), value(&mut broker, "newer")],
@@ -114,7 +100,7 @@ fn a_snapshot_of_the_producers_does_not_hide_the_state_batches_at_the_end() {
     call(&mut broker, commit(0, &[put("first", &large)]));
     assert_eq!(broker.stored(5, None), 1);
     pass_time(&mut broker, 5);
-    trim(&mut broker, 1, TrimState::Keep);
+    broker.trim(1, TrimState::Keep);
     pass_time(&mut broker, 5);
     broker = broker.restart(Fsync::OnCommit);
     assert_eq!(ends(&mut broker), 1..2);
@@ -126,8 +112,8 @@ fn a_restores_trim_leaves_only_the_values_that_the_original_had_kept() {
     let mut broker = broker(Fsync::OnCommit, Retention::default());
     call(&mut broker, commit(0, &[put("kept", "1")]));
     call(&mut broker, commit(1, &[put("purged", "2")]));
-    trim(&mut broker, 1, TrimState::Keep);
-    trim(&mut broker, 2, TrimState::Remaining);
+    broker.trim(1, TrimState::Keep);
+    broker.trim(2, TrimState::Remaining);
     assert_eq!([value(&mut broker, "kept"), value(&mut broker, "purged")], [Some(("1".into(), 0)), None]);
 }
 

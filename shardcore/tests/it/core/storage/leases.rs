@@ -2,17 +2,16 @@
 //! polls.
 
 use felix_datapath::id::RequestToken;
-use felix_datapath::projection::group::{Fence, GroupRefused, Nack};
+use felix_datapath::projection::group::{GroupRefused, Nack};
 use felix_datapath::shard::membership::{
     Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
 };
-use felix_datapath::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
+use felix_datapath::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 use felix_wire::id::LeaseId;
 
-use super::groups::{broker, poll, poll_from, take_replies};
+use super::groups::{broker, poll, poll_from, request};
 use super::*;
 
-const MS: Duration = Duration::from_millis(1);
 const TERM: Duration = Duration::from_secs(2);
 
 fn name(member: &str) -> MemberName {
@@ -20,14 +19,13 @@ fn name(member: &str) -> MemberName {
 }
 
 fn send(broker: &mut TestBroker, token: u64, what: LeaseWhat) {
-    let request = Request::Lease(Box::new(LeaseRequest { group: "g".into(), shards: 1, what }));
-    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
+    broker.request(token, Request::Lease(Box::new(LeaseRequest { group: "g".into(), shards: 1, what })));
     broker.run(MS * 5);
 }
 
 fn join(broker: &mut TestBroker, token: u64, member: &str, term: Duration) -> LeasesView {
     send(broker, token, LeaseWhat::Join(Join { name: name(member), instance: 1, term }));
-    let replies = take_replies(broker);
+    let replies = broker.replies();
     let [(_, Reply::Leases(view))] = &replies[..] else { panic!("{replies:?}") };
     (**view).clone()
 }
@@ -38,13 +36,7 @@ fn waiting(member: &str, view: &LeasesView) -> LeaseWhat {
 }
 
 fn under(broker: &mut TestBroker, token: u64, lease: LeaseId, what: GroupWhat) -> Vec<(u64, Reply)> {
-    let request = Request::Group(Box::new(GroupRequest {
-        group: "g".into(),
-        lease: Some(lease),
-        fence: Fence::default(),
-        what,
-    }));
-    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
+    broker.request(token, request("g", Some(lease), what));
     broker.run(MS * 30);
     for _ in 0..10 {
         // The first poll waits for a segment of the groups log.
@@ -52,7 +44,7 @@ fn under(broker: &mut TestBroker, token: u64, lease: LeaseId, what: GroupWhat) -
             broker.run(MS * 30);
         }
     }
-    take_replies(broker)
+    broker.replies()
 }
 
 fn offsets(replies: &[(u64, Reply)]) -> Vec<(u64, u32)> {
@@ -66,18 +58,7 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     let a = join(&mut broker, 1, "a", MS * 700);
     let first = a.leases[0].lease;
     // The first request creates the groups log.
-    broker.submit(
-        0,
-        ShardInput::Request {
-            token: RequestToken(2),
-            request: Request::Group(Box::new(GroupRequest {
-                group: "g".into(),
-                lease: None,
-                fence: Fence::default(),
-                what: GroupWhat::Describe,
-            })),
-        },
-    );
+    groups::send(&mut broker, 2, GroupWhat::Describe);
     broker.run(MS * 200);
     broker.outputs.clear();
     assert_eq!(offsets(&under(&mut broker, 3, first, poll(2, Duration::ZERO))), [(0, 1), (1, 1)]);
@@ -86,9 +67,9 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     let b = join(&mut broker, 5, "b", TERM);
     assert_eq!(b.leases, []);
     send(&mut broker, 6, waiting("b", &b));
-    assert_eq!(take_replies(&mut broker), [], "it waits");
+    assert_eq!(broker.replies(), [], "it waits");
     broker.run(MS * 600);
-    let replies = take_replies(&mut broker);
+    let replies = broker.replies();
     let [(6, Reply::Leases(view))] = &replies[..] else { panic!("{replies:?}") };
     let second = view.leases[0].lease;
     assert!(second > first);
@@ -115,20 +96,20 @@ fn a_heartbeat_that_nobody_waits_for_is_answered_and_memberships_end_with_the_le
     let mut broker = broker(Fsync::OnCommit, 1);
     let a = join(&mut broker, 1, "a", TERM);
     send(&mut broker, 2, waiting("a", &a));
-    assert_eq!(take_replies(&mut broker), []);
+    assert_eq!(broker.replies(), []);
     broker.submit(0, ShardInput::Cancel { token: RequestToken(2) });
     broker.run(MS * 5);
-    assert!(matches!(take_replies(&mut broker)[..], [(2, Reply::Leases(_))]));
+    assert!(matches!(broker.replies()[..], [(2, Reply::Leases(_))]));
     send(&mut broker, 3, waiting("a", &a));
     broker.cores[0].handle_admin(broker.now, ToCore::Drain);
     broker.run(MS * 5);
-    assert!(matches!(take_replies(&mut broker)[..], [(3, Reply::Leases(_))]), "a drain waits for nobody");
+    assert!(matches!(broker.replies()[..], [(3, Reply::Leases(_))]), "a drain waits for nobody");
     send(&mut broker, 4, waiting("a", &a));
     let routes = Routes::new(9, [broker.route(Owner::Nobody { reason: "moving" })], [Arc::from("t")]);
     broker.cores[0].handle_admin(broker.now, ToCore::Routes(Arc::new(routes)));
     broker.run(MS * 5);
     let unknown = Reply::Refused(RequestRefused::Lease(LeaseRefused::UnknownMember));
-    assert_eq!(take_replies(&mut broker), [(4, unknown)]);
+    assert_eq!(broker.replies(), [(4, unknown)]);
     send(&mut broker, 5, LeaseWhat::Members);
     let back = std::mem::take(&mut broker.outputs);
     assert!(matches!(back[..], [ShardOutput::RequestReturned { token: RequestToken(5), .. }]), "{back:?}");

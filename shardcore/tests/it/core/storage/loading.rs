@@ -7,7 +7,6 @@ use felix_runtime::sim::DiskImage;
 use super::streams::{call, commit, is, put, state};
 use super::*;
 
-const MS: Duration = Duration::from_millis(1);
 /// Long enough for a due snapshot to be written.
 const PAUSE: Duration = Duration::from_secs(3);
 const POLICY: Fsync = Fsync::Periodic;
@@ -29,8 +28,7 @@ fn fill(broker: &mut TestBroker, count: u64) {
 
 /// A log with a batch of producer 1 at offset 0, followed by `count` large records.
 fn filled(count: u64) -> TestBroker {
-    let mut broker = TestBroker::new(POLICY);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(POLICY, 0);
     assert_eq!(broker.stored(0, idempotent(1, 0)), 0);
     fill(&mut broker, count);
     broker
@@ -220,13 +218,12 @@ fn a_time_search_finds_the_first_match_when_times_are_out_of_order() {
 
 /// Restarts with `fault` on every read of the log with `key`, and returns whether the core is ready soon after.
 fn is_ready_despite(
-    mut broker: TestBroker,
+    broker: TestBroker,
     key: ShardKey,
     fault: Fault,
     serve: fn(&mut TestBroker, Vec<LogState>),
 ) -> bool {
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, POLICY, 1);
+    let (mut broker, logs) = broker.kill_and_recover(POLICY);
     assert!(!broker.cores[0].is_loaded(), "it has no routes");
     broker.disk.choose_faults(move |disk_op| {
         let hit = disk_op.path.is_some_and(|path| path.as_str().contains(&key.to_string()));
@@ -242,13 +239,12 @@ fn is_ready_despite(
 
 #[test]
 fn ready_waits_for_producers_groups_and_caches_but_not_for_an_unreadable_log() {
-    for (fault, ready) in [(Fault::Stall(MS * 500), false), (Fault::Error(DiskError::Io { errno: 5 }), true)]
-    {
+    for (fault, ready) in [(Fault::Stall(MS * 500), false), (IO_ERROR, true)] {
         for role in [LogRole::Records, LogRole::Groups] {
             let mut broker = groups::broker(POLICY, 3);
             groups::polled(&mut broker, 1);
             groups::ack(&mut broker, 0);
-            let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(role, ShardIndex(0));
+            let key = broker.log_key(role);
             let serve = |broker: &mut TestBroker, mut logs: Vec<LogState>| {
                 groups::grant(broker, &mut logs);
                 broker.serve(0, LogSource::Recovered(Box::new(logs.remove(0))));

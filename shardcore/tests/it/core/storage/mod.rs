@@ -27,7 +27,7 @@ use felix_datapath::admin_messages::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
 };
 use felix_datapath::fixtures::cores::bare_core;
-use felix_datapath::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
+use felix_datapath::id::{JobToken, LogRole, RequestToken, Resource, ShardId, StreamUid, SubToken};
 use felix_datapath::logs::{
     LogSource, NotWritten, NumberRefusal, PageLoss, RebuildRate, StoreSettings, VolumeStart,
 };
@@ -36,6 +36,7 @@ use felix_datapath::session::refusal::Refusal;
 use felix_datapath::shard::mail::{
     Bounce, Job, QueuePosition, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
 };
+use felix_datapath::shard::request::{Reply, Request, StreamRequest};
 use felix_datapath::turn::core::{Core, Mail};
 use felix_logstore::driver::Driver;
 use felix_logstore::engine::Reservations;
@@ -56,6 +57,13 @@ const CORES: u16 = 3;
 const ELSEWHERE: CoreId = CoreId(2);
 const SHARD: ShardId = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
 const MIB: u64 = 1 << 20;
+const MS: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+const IO_ERROR: Fault = Fault::Error(DiskError::Io { errno: 5 });
+
+fn empty_disk(bytes: u64) -> SimDisk {
+    SimDisk::new(1, &[bytes], DiskFaults::none(Duration::from_micros(100)))
+}
 
 fn settings(policy: Fsync) -> StoreSettings {
     StoreSettings {
@@ -105,12 +113,21 @@ impl TestBroker {
     }
 
     fn new(policy: Fsync) -> TestBroker {
-        TestBroker::over(
-            SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100))),
-            policy,
-            1,
-        )
-        .0
+        TestBroker::with_settings(&|| settings(policy))
+    }
+
+    fn with_settings(settings: &dyn Fn() -> StoreSettings) -> TestBroker {
+        TestBroker::over_with(empty_disk(256 * MIB), settings, 1).0
+    }
+
+    /// A broker whose first core leads the shard, with `records` records that each contain their offset.
+    fn leading(policy: Fsync, records: u64) -> TestBroker {
+        let mut broker = TestBroker::new(policy);
+        broker.serve(0, LogSource::New);
+        for token in 0..records {
+            assert_eq!(broker.stored(token, None), token);
+        }
+        broker
     }
 
     /// Recovers the disk and starts the cores. Also returns the recovered logs. `boot` counts the machine's boots.
@@ -162,10 +179,15 @@ impl TestBroker {
         (broker, logs)
     }
 
-    /// Kills the process and starts another on the same disk.
-    fn restart(mut self, policy: Fsync) -> TestBroker {
+    /// Kills the process and starts another on the same disk, which has no routes yet. Also returns the recovered logs.
+    fn kill_and_recover(mut self, policy: Fsync) -> (TestBroker, Vec<LogState>) {
         self.disk.kill();
-        TestBroker::take_over(self.incarnation, TestBroker::over(self.disk, policy, 1))
+        TestBroker::over(self.disk, policy, 1)
+    }
+
+    /// Kills the process and starts another on the same disk, which leads the shard.
+    fn restart(self, policy: Fsync) -> TestBroker {
+        TestBroker::take_over(self.incarnation, self.kill_and_recover(policy))
     }
 
     /// Cuts the power and starts a process after the reboot.
@@ -220,7 +242,7 @@ impl TestBroker {
     /// Publishes a record that contains `token`, and returns its offset.
     fn stored(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> u64 {
         match self.publish_and_wait(token, producer) {
-            ShardOutput::Published { base, logged: true, .. } => base.0,
+            ShardOutput::Published { token: acked, base, logged: true, .. } if acked.0 == token => base.0,
             other => panic!("not stored: {other:?}"),
         }
     }
@@ -244,15 +266,85 @@ impl TestBroker {
         let owner = Owner::Here { core: CoreId(core), generation: Generation(1) };
         let route = self.route(owner);
         let key = route.log_key(LogRole::Records, ShardIndex(0));
-        let order = LogOrder::Open { key, volume: 0, source };
-        self.cores[usize::from(core)].handle_admin(self.now, ToCore::Logs([order].into()));
+        self.order(usize::from(core), LogOrder::Open { key, volume: 0, source });
         let mut routes = Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]);
         routes.cluster.formats_0_2 = true;
+        self.set_routes(routes);
+        self.run(Duration::from_millis(20));
+    }
+
+    /// The key of one of the shard's logs.
+    fn log_key(&self, role: LogRole) -> ShardKey {
+        self.route(Owner::Nobody { reason: "moving" }).log_key(role, ShardIndex(0))
+    }
+
+    fn order(&mut self, core: usize, order: LogOrder) {
+        self.cores[core].handle_admin(self.now, ToCore::Logs([order].into()));
+    }
+
+    /// Allows the core to open a log, which is new unless it is among the `found` ones.
+    fn open_log(&mut self, core: usize, key: ShardKey, found: &mut Vec<LogState>) {
+        let at = found.iter().position(|log| log.key == key);
+        let source = at.map_or(LogSource::New, |at| LogSource::Recovered(Box::new(found.swap_remove(at))));
+        self.order(core, LogOrder::Open { key, volume: 0, source });
+    }
+
+    fn set_routes(&mut self, routes: Routes) {
         let routes = Arc::new(routes);
         for core in &mut self.cores {
             core.handle_admin(self.now, ToCore::Routes(Arc::clone(&routes)));
         }
-        self.run(Duration::from_millis(20));
+    }
+
+    /// Replaces the first core's limits.
+    fn set_limits(&mut self, limits: CoreLimits) {
+        self.cores[0].env_mut().limits = Arc::new(limits);
+    }
+
+    /// From now on, only disk operations of this kind have a fault.
+    fn inject(&mut self, kind: OpKind, fault: Fault) {
+        self.disk.choose_faults(move |op| (op.kind == kind).then_some(fault));
+    }
+
+    /// Like [`TestBroker::inject`], but only for the files in `directory`.
+    fn inject_in(&mut self, directory: &'static str, kind: OpKind, fault: Fault) {
+        self.disk.choose_faults(move |op| {
+            let inside = op.path.is_some_and(|path| path.as_str().contains(directory));
+            (inside && op.kind == kind).then_some(fault)
+        });
+    }
+
+    /// Moves the start of the shard's log, as retention does.
+    fn move_start(&mut self, start: u64) {
+        let at = self.cores[0].stream(SHARD).unwrap().log().expect("a log");
+        let logs = self.cores[0].hosts_mut().logs_mut().expect("logs");
+        logs.engine(at).expect("there").move_start(at.log, Offset(start));
+    }
+
+    /// Trims the shard, and waits for the reply.
+    fn trim(&mut self, before: u64, state: TrimState) {
+        self.request(1, Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state })));
+        let deadline = self.now + 20 * SECOND;
+        while self.outputs.is_empty() && self.now < deadline {
+            self.run(MS);
+        }
+        let output = self.outputs.pop();
+        assert!(matches!(output, Some(ShardOutput::Replied { reply: Reply::Trimmed(_), .. })), "{output:?}");
+    }
+
+    /// Sends a request to the shard on the first core.
+    fn request(&mut self, token: u64, request: Request) {
+        self.submit(0, ShardInput::Request { token: RequestToken(token), request });
+    }
+
+    /// The replies to requests since the last call, by token. Acks of publishes are dropped.
+    fn replies(&mut self) -> Vec<(u64, Reply)> {
+        let replies = self.outputs.drain(..).filter_map(|output| match output {
+            ShardOutput::Replied { token, reply } => Some((token.0, reply)),
+            ShardOutput::Published { .. } => None,
+            other => panic!("another answer: {other:?}"),
+        });
+        replies.collect()
     }
 
     fn submit(&mut self, core: usize, what: ShardInput) {
@@ -416,8 +508,7 @@ fn recover(disk: &mut SimDisk, boot: u8) -> (Run, Vec<LogState>) {
 
 #[test]
 fn a_publish_is_acked_when_its_bytes_are_durable_and_not_before() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for token in 0..3 {
         broker.publish(0, token, None);
     }
@@ -434,19 +525,16 @@ fn a_publish_is_acked_when_its_bytes_are_durable_and_not_before() {
 #[test]
 fn what_was_acked_is_there_after_a_kill_and_offsets_go_on() {
     for policy in [Fsync::OnCommit, Fsync::Periodic, Fsync::None] {
-        let mut broker = TestBroker::new(policy);
-        broker.serve(0, LogSource::New);
+        let mut broker = TestBroker::leading(policy, 0);
         for token in 0..200 {
             broker.publish(0, token, None);
             broker.run(Duration::from_millis(1));
         }
         assert_eq!(broker.settled().len(), 200);
         let mut broker = broker.restart(policy);
-        let base = {
-            broker.publish(0, 200, None);
-            broker.run(Duration::from_millis(400));
-            broker.settled()[0].1.expect("written")
-        };
+        broker.publish(0, 200, None);
+        broker.run(Duration::from_millis(400));
+        let base = broker.settled()[0].1.expect("written");
         assert!(base >= 200, "{base}");
         assert_eq!(broker.read(0, 0), (0..=200).collect::<Vec<_>>());
     }
@@ -454,27 +542,15 @@ fn what_was_acked_is_there_after_a_kill_and_offsets_go_on() {
 
 #[test]
 fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_start() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
-    broker.publish(0, 0, None);
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(0, Some(0))]);
-    broker.disk.choose_faults(|op| {
-        let slot = op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
+    broker.inject_in("slots/", OpKind::Write, IO_ERROR);
     broker.publish(0, 1, None);
     broker.run(Duration::from_millis(20));
     assert_eq!(broker.settled(), [(1, None)], "nobody can say whether it is there");
-    broker.publish(0, 2, None);
-    broker.run(Duration::from_millis(20));
-    let refused = std::mem::take(&mut broker.outputs);
+    let output = broker.publish_and_wait(2, None);
     assert!(
-        matches!(
-            refused[..],
-            [ShardOutput::Refused { token: JobToken(2), why: NotWritten::Stopped { volume: 0 } }]
-        ),
-        "{refused:?}"
+        matches!(output, ShardOutput::Refused { token: JobToken(2), why: NotWritten::Stopped { volume: 0 } }),
+        "{output:?}"
     );
     assert_eq!(broker.read(0, 0), [0], "what was answered stays readable");
     broker.disk.choose_faults(|_| None);
@@ -490,23 +566,18 @@ fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_
 #[test]
 fn log_creation_is_retried_when_the_disk_works_again() {
     let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker
-        .disk
-        .choose_faults(|op| (op.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 })));
+    broker.inject(OpKind::MakeDir, IO_ERROR);
     broker.serve(0, LogSource::New);
     broker.run(Duration::from_millis(20));
     assert!(broker.cores[0].stream(SHARD).is_none(), "there is no log");
     broker.disk.choose_faults(|_| None);
     broker.run(Duration::from_millis(500));
-    broker.publish(0, 1, None);
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(1, Some(0))]);
+    assert_eq!(broker.stored(1, None), 0);
 }
 
 #[test]
 fn a_reader_below_the_ring_is_served_from_the_log() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for token in 0..300u64 {
         let mut payload = vec![0; 1_500];
         payload[..8].copy_from_slice(&token.to_be_bytes());
@@ -525,8 +596,7 @@ fn a_reader_below_the_ring_is_served_from_the_log() {
 
 #[test]
 fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let idempotent = |sequence| Some((ProducerId(7), Sequence(sequence)));
     broker.publish(0, 10, idempotent(0));
     broker.turn();
@@ -535,13 +605,9 @@ fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
     broker.send(0, Job::new(JobToken(99), again, idempotent(0)));
     broker.run(Duration::from_millis(20));
     assert_eq!(broker.settled(), [(10, Some(0)), (99, Some(0))]);
-    broker.publish(0, 11, idempotent(1));
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(11, Some(1))]);
+    assert_eq!(broker.stored(11, idempotent(1)), 1);
     let mut broker = broker.restart(Fsync::OnCommit);
-    broker.publish(0, 11, idempotent(1));
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(11, Some(1))], "after the log was read");
+    assert_eq!(broker.stored(11, idempotent(1)), 1, "after the log was read");
     broker.publish(0, 13, idempotent(3));
     broker.publish(0, 12, idempotent(2));
     broker.run(Duration::from_millis(20));
@@ -560,14 +626,9 @@ fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
 /// Loading producers must skip the offset gap after the last record, or the core's turn would never end.
 #[test]
 fn an_idempotent_publish_right_after_a_power_loss_is_decided() {
-    let mut broker = TestBroker::new(Fsync::None);
-    broker.serve(0, LogSource::New);
-    broker.publish(0, 0, Some((ProducerId(7), Sequence(0))));
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(0, Some(0))]);
-    broker
-        .disk
-        .choose_faults(|op| (op.kind == OpKind::Presize).then_some(Fault::Stall(Duration::from_millis(100))));
+    let mut broker = TestBroker::leading(Fsync::None, 0);
+    assert_eq!(broker.stored(0, Some((ProducerId(7), Sequence(0)))), 0);
+    broker.inject(OpKind::Presize, Fault::Stall(Duration::from_millis(100)));
     let mut broker = broker.lose_power(Fsync::None);
     broker.publish(0, 1, Some((ProducerId(8), Sequence(0))));
     broker.turn();
@@ -579,15 +640,14 @@ fn an_idempotent_publish_right_after_a_power_loss_is_decided() {
 
 #[test]
 fn a_log_moves_to_another_core_with_all_it_holds() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for token in 0..50 {
         broker.publish(0, token, None);
     }
     broker.run(Duration::from_millis(20));
     assert_eq!(broker.settled().len(), 50);
-    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    broker.cores[0].handle_admin(broker.now, ToCore::Logs([LogOrder::Release { key }].into()));
+    let key = broker.log_key(LogRole::Records);
+    broker.order(0, LogOrder::Release { key });
     broker.run(Duration::from_millis(50));
     let released = broker.admin_events.drain(..).find_map(|event| match event {
         FromCore::LogReleased { source, .. } => Some(source),
@@ -603,19 +663,16 @@ fn a_log_moves_to_another_core_with_all_it_holds() {
 
 /// A publish is in flight, and a second copy of it waits for the first, when the log is taken away.
 fn outputs_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardOutput> {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let idempotent = |sequence| Some((ProducerId(5), Sequence(sequence)));
-    broker.publish(0, 0, idempotent(0));
-    broker.run(Duration::from_millis(20));
-    assert_eq!(broker.settled(), [(0, Some(0))]);
+    assert_eq!(broker.stored(0, idempotent(0)), 0);
     for token in [1, 2] {
         let records = Records::from_payloads([b"the same"]);
         broker.send(0, Job::new(JobToken(token), records, idempotent(1)));
     }
     broker.turn();
-    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    broker.cores[0].handle_admin(broker.now, ToCore::Logs([order(key)].into()));
+    let key = broker.log_key(LogRole::Records);
+    broker.order(0, order(key));
     broker.run(Duration::from_millis(50));
     std::mem::take(&mut broker.outputs)
 }
@@ -660,13 +717,10 @@ fn a_deleted_incarnation_is_gone_and_the_next_begins_empty() {
     for incarnation in 1..=20 {
         broker.incarnation = incarnation;
         broker.serve(0, LogSource::New);
-        broker.publish(0, incarnation, None);
-        broker.run(Duration::from_millis(20));
-        assert_eq!(broker.settled(), [(incarnation, Some(0))]);
+        assert_eq!(broker.stored(incarnation, None), 0);
         assert_eq!(broker.read(0, 0), [incarnation]);
-        let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-        let order = LogOrder::Delete { key, volume: 0, source: LogSource::New };
-        broker.cores[0].handle_admin(broker.now, ToCore::Logs([order].into()));
+        let key = broker.log_key(LogRole::Records);
+        broker.order(0, LogOrder::Delete { key, volume: 0, source: LogSource::New });
         broker.run(Duration::from_millis(50));
         let deleted = broker
             .admin_events

@@ -1,11 +1,9 @@
 //! Logs that a core is ordered to release and gets back before the release completes, as another core sees their
 //! shards.
 
-use bytes::Bytes;
-use felix_datapath::projection::cache::Condition;
-use felix_datapath::shard::request::{Reply, Request};
+use felix_datapath::shard::request::Reply;
 
-use super::caches::{cache_route, call, open};
+use super::caches::{cache_route, call, open, put};
 use super::*;
 
 /// Orders the first core to release a shard's `logs` logs while its disk is slow, then makes it the leader again before
@@ -16,7 +14,7 @@ fn away_and_back(broker: &mut TestBroker, route: &StreamRoute, logs: usize) {
         ToCore::Routes(Arc::new(Routes::new(version, [route], [Arc::from("t")])))
     };
     for key in route.log_keys(ShardIndex(0)) {
-        broker.cores[0].handle_admin(broker.now, ToCore::Logs([LogOrder::Release { key }].into()));
+        broker.order(0, LogOrder::Release { key });
     }
     broker.disk.choose_faults(|_| Some(Fault::Stall(Duration::from_millis(100))));
     broker.cores[0].handle_admin(broker.now, named(100, Owner::Nobody { reason: "moving" }));
@@ -30,8 +28,7 @@ fn away_and_back(broker: &mut TestBroker, route: &StreamRoute, logs: usize) {
         for event in std::mem::take(&mut broker.admin_events) {
             // Respond as the `LogRegistry` would.
             if let FromCore::LogReleased { key, volume, source } = event {
-                let order = LogOrder::Open { key, volume, source };
-                broker.cores[0].handle_admin(broker.now, ToCore::Logs([order].into()));
+                broker.order(0, LogOrder::Open { key, volume, source });
                 came_back += 1;
             }
         }
@@ -43,9 +40,7 @@ fn away_and_back(broker: &mut TestBroker, route: &StreamRoute, logs: usize) {
 
 #[test]
 fn a_durable_shard_that_is_back_before_its_log_has_gone_is_served() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
-    assert_eq!(broker.stored(0, None), 0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     let route = broker.route(Owner::Nobody { reason: "moving" });
     away_and_back(&mut broker, &route, 1);
     assert_eq!(broker.stored(1, None), 1);
@@ -55,13 +50,7 @@ fn a_durable_shard_that_is_back_before_its_log_has_gone_is_served() {
 #[test]
 fn a_cache_that_is_back_before_its_logs_have_gone_is_served() {
     let mut broker = open(Fsync::OnCommit);
-    let put = || Request::CachePut {
-        key: Bytes::from_static(b"key"),
-        value: Bytes::from_static(b"value"),
-        ttl_ms: None,
-        condition: Condition::Always,
-    };
-    assert_eq!(call(&mut broker, put()), Reply::Written);
+    assert_eq!(call(&mut broker, put(1, b"value")), Reply::Written);
     away_and_back(&mut broker, &cache_route(), 2);
-    assert_eq!(call(&mut broker, put()), Reply::Written);
+    assert_eq!(call(&mut broker, put(1, b"value")), Reply::Written);
 }

@@ -1,43 +1,31 @@
 //! Deduplication ids whose records have left the log.
 
 use felix_datapath::count::counters::Counter;
-use felix_datapath::id::RequestToken;
 use felix_datapath::shard::mail::Ids;
-use felix_datapath::shard::request::{Reply, Request, StreamRequest};
 use felix_wire::client::{Entry, Headers, RecordsBuilder};
 
 use super::dedup::{limit_ids, publish};
 use super::groups::{broker, grant};
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
-
-pub(super) fn key_of(broker: &TestBroker, role: LogRole) -> ShardKey {
-    broker.route(Owner::Nobody { reason: "moving" }).log_key(role, ShardIndex(0))
-}
-
 /// The offsets of one of the shard's logs, if it is open.
 pub(super) fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64>> {
-    let key = key_of(broker, role);
+    let key = broker.log_key(role);
     let logs = broker.cores[0].hosts_mut().logs()?;
     logs.log(logs.find(key)?).map(|log| log.start().0..log.claimed_end().0)
 }
 
-pub(super) fn trim(broker: &mut TestBroker, before: u64) {
-    let request =
-        Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state: TrimState::Keep }));
-    broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
-    let deadline = broker.now + 20 * SECOND;
-    while broker.outputs.is_empty() && broker.now < deadline {
-        broker.run(Duration::from_millis(1));
-    }
-    let output = broker.outputs.pop();
-    assert!(matches!(output, Some(ShardOutput::Replied { reply: Reply::Trimmed(_), .. })), "{output:?}");
+/// Kills the process, and starts one that may not open the group log.
+pub(super) fn restart_without_group_log(broker: TestBroker) -> TestBroker {
+    let key = broker.log_key(LogRole::Records);
+    let (mut next, logs) = broker.kill_and_recover(Fsync::OnCommit);
+    next.serve(0, LogSource::Recovered(Box::new(logs.into_iter().find(|log| log.key == key).unwrap())));
+    next
 }
 
 /// Cuts the power and starts again.
 pub(super) fn reboot(mut broker: TestBroker, policy: Fsync, boot: u8) -> TestBroker {
-    let key = key_of(&broker, LogRole::Records);
+    let key = broker.log_key(LogRole::Records);
     broker.disk.crash(&mut SimRng::new(1));
     let (mut next, logs) = TestBroker::over(broker.disk, policy, boot);
     let (mut records, mut others): (Vec<_>, Vec<_>) = logs.into_iter().partition(|log| log.key == key);
@@ -73,8 +61,8 @@ fn ids_outlast_a_trim_or_purge_and_a_power_loss_right_after_it() {
     for policy in [Fsync::OnCommit, Fsync::None] {
         let mut broker = broker(policy, 0);
         assert_eq!(publish(&mut broker, "ab-c", None), "0");
-        trim(&mut broker, 1);
-        trim(&mut broker, 4);
+        broker.trim(1, TrimState::Keep);
+        broker.trim(4, TrimState::Keep);
         for boot in [2, 3] {
             broker = reboot(broker, policy, boot);
             assert_eq!(publish(&mut broker, "cab", None), "none 0=3 1=0 2=1");
@@ -87,8 +75,7 @@ fn ids_outlast_a_trim_or_purge_and_a_power_loss_right_after_it() {
 fn ids_outlast_size_retention_and_the_compaction_of_the_group_log() {
     let (policy, count) = (Fsync::OnCommit, 4_000);
     let retention = Retention { bytes: Some(64 << 10), age_ms: None };
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let mut broker = TestBroker::over_with(disk, &|| StoreSettings { retention, ..settings(policy) }, 1).0;
+    let mut broker = TestBroker::with_settings(&|| StoreSettings { retention, ..settings(policy) });
     grant(&mut broker, &mut Vec::new());
     broker.serve(0, LogSource::New);
     // Each id stays for ten rounds. The loop ends right after a compaction, which has to keep the unexpired ones.
@@ -113,7 +100,7 @@ fn ids_outlast_size_retention_and_the_compaction_of_the_group_log() {
 #[test]
 fn a_stream_needs_no_group_log_and_gets_no_warning_for_records_without_ids() {
     let mut broker = broker(Fsync::OnCommit, 3);
-    trim(&mut broker, 3);
+    broker.trim(3, TrimState::Keep);
     assert_eq!(offsets(&mut broker, LogRole::Groups), None);
     for (boot, reply) in [(2, "3"), (3, "none 0=3")] {
         broker = reboot(broker, Fsync::OnCommit, boot);
@@ -126,17 +113,13 @@ fn a_stream_needs_no_group_log_and_gets_no_warning_for_records_without_ids() {
 fn ids_that_cannot_be_recovered_are_reported_until_their_window_has_passed() {
     let mut broker = broker(Fsync::OnCommit, 0);
     assert_eq!(publish(&mut broker, "abc", None), "0");
-    trim(&mut broker, 2);
+    broker.trim(2, TrimState::Keep);
     // Without a group log, the last trim cannot save its id, and goes ahead all the same.
-    let key = key_of(&broker, LogRole::Records);
-    broker.disk.kill();
-    let (next, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
-    broker = next;
-    broker.serve(0, LogSource::Recovered(Box::new(logs.into_iter().find(|log| log.key == key).unwrap())));
+    broker = restart_without_group_log(broker);
     broker.run(6 * SECOND);
     assert_eq!(publish(&mut broker, "cd", None), "3 0=2");
     assert_eq!(shortened(&mut broker), 1);
-    trim(&mut broker, 3);
+    broker.trim(3, TrimState::Keep);
     broker = reboot(broker, Fsync::OnCommit, 2);
     assert_eq!(publish(&mut broker, "ad", None), "none 0=0 1=3");
     assert_eq!(shortened(&mut broker), 1);
@@ -149,7 +132,7 @@ fn an_eviction_is_still_reported_after_a_restart() {
     let mut broker = broker(Fsync::OnCommit, 0);
     assert_eq!(publish(&mut broker, "abc", None), "0");
     limit_ids(&mut broker, 2);
-    trim(&mut broker, 3);
+    broker.trim(3, TrimState::Keep);
     broker = reboot(broker, Fsync::OnCommit, 2);
     assert_eq!(shortened(&mut broker), 1);
 }

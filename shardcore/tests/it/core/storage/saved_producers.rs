@@ -1,10 +1,9 @@
 //! Retries of idempotent batches that have left the log.
 
 use super::groups::{broker, grant};
-use super::saved_ids::{key_of, offsets, reboot, trim};
+use super::saved_ids::{offsets, reboot, restart_without_group_log};
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Sends a batch of two records, without waiting for the reply.
@@ -35,7 +34,7 @@ fn a_retry_gets_its_offset_after_a_trim_and_a_power_loss_right_after_it() {
         };
         assert_eq!(all(&mut broker), [0, 2, 4, 6].map(Ok));
         for (boot, before) in [(2, 2), (3, 5), (4, 8)] {
-            trim(&mut broker, before);
+            broker.trim(before, TrimState::Keep);
             broker = reboot(broker, policy, boot);
             assert_eq!(all(&mut broker), [0, 2, 4, 6].map(Ok), "trimmed to {before}");
         }
@@ -47,8 +46,7 @@ fn a_retry_gets_its_offset_after_a_trim_and_a_power_loss_right_after_it() {
 fn batches_outlast_size_retention_and_the_compaction_of_the_group_log() {
     let policy = Fsync::OnCommit;
     let retention = Retention { bytes: Some(64 << 10), age_ms: None };
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let mut broker = TestBroker::over_with(disk, &|| StoreSettings { retention, ..settings(policy) }, 1).0;
+    let mut broker = TestBroker::with_settings(&|| StoreSettings { retention, ..settings(policy) });
     grant(&mut broker, &mut Vec::new());
     broker.serve(0, LogSource::New);
     assert_eq!(publish(&mut broker, 0, 0), Ok(0));
@@ -70,14 +68,10 @@ fn batches_outlast_size_retention_and_the_compaction_of_the_group_log() {
 fn a_saved_state_that_the_start_has_passed_is_not_used() {
     let mut broker = broker(Fsync::OnCommit, 0);
     assert_eq!([0, 1].map(|sequence| publish(&mut broker, 7, sequence)), [Ok(0), Ok(2)]);
-    trim(&mut broker, 2);
+    broker.trim(2, TrimState::Keep);
     // Without a group log, the next trim cannot save its batch, and goes ahead all the same.
-    let key = key_of(&broker, LogRole::Records);
-    broker.disk.kill();
-    let (next, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
-    broker = next;
-    broker.serve(0, LogSource::Recovered(Box::new(logs.into_iter().find(|log| log.key == key).unwrap())));
-    trim(&mut broker, 4);
+    broker = restart_without_group_log(broker);
+    broker.trim(4, TrimState::Keep);
     broker = reboot(broker, Fsync::OnCommit, 2);
     // A sequence gap would be fatal to the producer, whereas an unknown producer can start again.
     assert_eq!(publish(&mut broker, 7, 2), UNKNOWN);
@@ -87,10 +81,9 @@ fn a_saved_state_that_the_start_has_passed_is_not_used() {
 fn removed_batches_last_for_a_day_unless_they_exceed_their_memory() {
     let mut broker = broker(Fsync::OnCommit, 0);
     assert_eq!([7, 8, 9].map(|producer| publish(&mut broker, producer, 0)), [0, 2, 4].map(Ok));
-    trim(&mut broker, 6);
+    broker.trim(6, TrimState::Keep);
     // This is enough for two producers.
-    broker.cores[0].env_mut().limits =
-        Arc::new(CoreLimits { state_bytes_max: 1_000, ..CoreLimits::default() });
+    broker.set_limits(CoreLimits { state_bytes_max: 1_000, ..CoreLimits::default() });
     broker.run(SECOND);
     broker.now += 23 * HOUR;
     assert_eq!([publish(&mut broker, 7, 1), publish(&mut broker, 8, 0)], [UNKNOWN, Ok(2)]);

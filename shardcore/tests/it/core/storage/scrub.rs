@@ -5,7 +5,6 @@ use felix_logstore::engine::ScrubMark;
 
 use super::*;
 
-const SECOND: Duration = Duration::from_secs(1);
 const PERIOD_SECONDS: u64 = 40;
 const RECORD_BYTES: usize = 50_000;
 const RECORDS: u64 = 200;
@@ -27,8 +26,7 @@ impl Seen {
 impl TestBroker {
     /// A log of 10 MB, in which one batch is larger than any step.
     fn filled() -> TestBroker {
-        let mut broker = TestBroker::new(Fsync::OnCommit);
-        broker.serve(0, LogSource::New);
+        let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
         for token in 0..RECORDS {
             let records = vec![vec![token as u8; RECORD_BYTES]; if token == 7 { 12 } else { 1 }];
             broker.send(0, Job::new(JobToken(token), Records::from_payloads(records), None));
@@ -104,7 +102,7 @@ fn a_pass_is_overdue_after_a_long_outage_and_while_reads_fail() {
     broker.watch(1, &mut seen);
     broker.unix_ms += 1_000 * PERIOD_SECONDS;
     broker = broker.restart_scrubbing(&seen);
-    broker.disk.choose_faults(|op| (op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Denied)));
+    broker.inject(OpKind::Read, Fault::Error(DiskError::Denied));
     broker.watch(PERIOD_SECONDS, &mut seen);
     assert!(seen.progress.overdue && seen.progress.age_seconds >= 2 * PERIOD_SECONDS, "{:?}", seen.progress);
     broker.disk.choose_faults(|_| None);

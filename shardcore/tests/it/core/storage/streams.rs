@@ -1,22 +1,10 @@
 //! Requests about the records of a durable shard, as another core sends them.
 
 use bytes::Bytes;
-use felix_datapath::id::RequestToken;
 use felix_datapath::projection::commit::record::{CommitRecord, StateChange};
 use felix_datapath::shard::request::{ExclusiveWriter, Reply, Request, RequestRefused, StreamRequest};
 
 use super::*;
-
-const MS: Duration = Duration::from_millis(1);
-
-fn broker(records: u64) -> TestBroker {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
-    for token in 0..records {
-        assert_eq!(broker.stored(token, None), token);
-    }
-    broker
-}
 
 pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
     StateChange::Put { key: key.as_bytes(), value: value.as_bytes() }
@@ -57,7 +45,7 @@ fn exclusive(writer: u64, numbers: &[u64], expected: u64) -> StreamRequest {
 
 #[test]
 fn an_exclusive_writer_appends_only_after_its_own_claim_or_batch() {
-    let mut broker = broker(1);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     let (placed, refused) = (|at| Reply::Placed(Offset(at)), |at| Reply::OffsetMismatch { tail: Offset(at) });
     for (request, reply) in [
         (exclusive(7, &[1], 1), refused(1)),
@@ -89,17 +77,7 @@ fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> St
 }
 
 fn send(broker: &mut TestBroker, token: u64, request: StreamRequest) {
-    let request = Request::Stream(Box::new(request));
-    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
-}
-
-fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
-    let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
-        ShardOutput::Replied { token, reply } => Some((token.0, reply)),
-        ShardOutput::Published { .. } => None,
-        other => panic!("another answer: {other:?}"),
-    });
-    replies.collect()
+    broker.request(token, Request::Stream(Box::new(request)));
 }
 
 /// Sends a request as a core does, retrying while it is returned because the log is loading.
@@ -111,7 +89,7 @@ pub(super) fn call(broker: &mut TestBroker, what: StreamRequest) -> Reply {
         send(broker, 1, what);
         broker.run(MS * 30);
     }
-    let replies = take_replies(broker);
+    let replies = broker.replies();
     let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
     reply.clone()
 }
@@ -146,15 +124,15 @@ fn refused(why: RequestRefused) -> Reply {
 
 #[test]
 fn a_commit_is_acked_when_it_is_durable_and_its_state_is_read_only_then() {
-    let mut broker = broker(2);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 2);
     assert_eq!(state(&mut broker, "a"), (None, None, None));
     send(&mut broker, 7, commit(2, &[put("a", "1"), put("b", "2")]));
     send(&mut broker, 8, StreamRequest::State { key: Bytes::from_static(b"a") });
     broker.turn();
     let unsettled = Reply::State { value: None, version: None, as_of: None };
-    assert_eq!(take_replies(&mut broker), [(8, unsettled)], "the disk has not answered");
+    assert_eq!(broker.replies(), [(8, unsettled)], "the disk has not answered");
     broker.run(MS * 30);
-    assert_eq!(take_replies(&mut broker), [(7, Reply::Placed(Offset(2)))]);
+    assert_eq!(broker.replies(), [(7, Reply::Placed(Offset(2)))]);
     assert_eq!(state(&mut broker, "a"), is("1", 2, 2));
     assert_eq!(call(&mut broker, commit(3, &[StateChange::Delete { key: b"a" }])), Reply::Placed(Offset(3)));
     assert_eq!(broker.stored(4, None), 4);
@@ -166,8 +144,7 @@ fn a_commit_is_acked_when_it_is_durable_and_its_state_is_read_only_then() {
 #[test]
 fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
     for policy in [Fsync::OnCommit, Fsync::Periodic, Fsync::None] {
-        let mut broker = TestBroker::new(policy);
-        broker.serve(0, LogSource::New);
+        let mut broker = TestBroker::leading(policy, 0);
         for number in 0..300_u64 {
             let (key, value) = (format!("k{}", number % 100), "v".repeat(20_000));
             let value = format!("{number} {value}");
@@ -183,9 +160,7 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
             assert!(value.starts_with(&format!("{number} v")) && value.len() > 20_000, "{}", value.len());
             assert_eq!((version, as_of), (Some(number), Some(299)), "more than is held in memory");
         }
-        let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        let logs = broker.cores[0].hosts_mut().logs_mut().expect("logs");
-        logs.engine(at).expect("there").move_start(at.log, Offset(250));
+        broker.move_start(250);
         broker.run(MS * 20);
         assert_eq!(state(&mut broker, "k49"), (None, None, Some(299)));
         assert_eq!(state(&mut broker, "k50").1, Some(250));
@@ -197,16 +172,16 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
 
 #[test]
 fn a_condition_sees_all_claimed_offsets_and_is_answered_once_they_settle() {
-    let mut broker = broker(1);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     send(&mut broker, 1, publish_if(10, 1));
     send(&mut broker, 2, publish_if(11, 1));
     send(&mut broker, 3, at(commit(12, &[put("k", "v")]), 2));
     send(&mut broker, 4, at(commit(13, &[put("k", "w")]), 2));
     send(&mut broker, 5, publish_if(14, 9));
     broker.turn();
-    assert_eq!(take_replies(&mut broker), [], "what the others met is not settled");
+    assert_eq!(broker.replies(), [], "what the others met is not settled");
     broker.run(MS * 30);
-    let mut replies = take_replies(&mut broker);
+    let mut replies = broker.replies();
     replies.sort_by_key(|(token, _)| *token);
     let mismatch = |tail| Reply::OffsetMismatch { tail: Offset(tail) };
     let due = [
@@ -225,12 +200,7 @@ fn a_condition_sees_all_claimed_offsets_and_is_answered_once_they_settle() {
 
 #[test]
 fn the_next_offset_of_a_log_that_skips_is_the_one_behind() {
-    let mut broker = TestBroker::new(Fsync::Periodic);
-    broker.serve(0, LogSource::New);
-    for token in 0..20 {
-        assert_eq!(broker.stored(token, None), token);
-    }
-    let mut broker = broker.lose_power(Fsync::Periodic);
+    let mut broker = TestBroker::leading(Fsync::Periodic, 20).lose_power(Fsync::Periodic);
     let Reply::Ends { end, .. } = call(&mut broker, StreamRequest::Ends) else { panic!("no ends") };
     let Reply::OffsetMismatch { tail } = call(&mut broker, publish_if(30, end.0)) else { panic!("at {end}") };
     assert!(tail > end, "{tail} {end}");
@@ -241,20 +211,20 @@ fn the_next_offset_of_a_log_that_skips_is_the_one_behind() {
 
 #[test]
 fn a_repeated_idempotent_commit_applies_once_even_after_a_kill() {
-    let mut broker = broker(3);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 3);
     let first = idempotent(commit(3, &[put("k", "1")]), 0);
     send(&mut broker, 1, first.clone());
     send(&mut broker, 2, first.clone());
     broker.run(MS * 60);
     // The log is read first, to load the producer's state.
-    assert_eq!(take_replies(&mut broker), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
+    assert_eq!(broker.replies(), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
     let other = idempotent(commit(3, &[put("k", "2")]), 0);
     let number = |why| refused(RequestRefused::NotWritten(NotWritten::Number(why)));
     assert_eq!(call(&mut broker, other), number(NumberRefusal::Reused));
     let mut broker = broker.restart(Fsync::OnCommit);
     send(&mut broker, 1, first.clone());
     broker.run(MS * 60);
-    assert_eq!(take_replies(&mut broker), [(1, Reply::Placed(Offset(3)))]);
+    assert_eq!(broker.replies(), [(1, Reply::Placed(Offset(3)))]);
     let gap = NumberRefusal::Gap { expected: Sequence(1) };
     assert_eq!(call(&mut broker, idempotent(commit(5, &[]), 2)), number(gap));
     // A retry of an applied publish gets the original reply, whatever the next offset is.
@@ -266,7 +236,7 @@ fn a_repeated_idempotent_commit_applies_once_even_after_a_kill() {
 
 #[test]
 fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
-    let mut broker = broker(10);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 10);
     assert_eq!(call(&mut broker, commit(10, &[put("k", "v")])), Reply::Placed(Offset(10)));
     let all: Vec<_> = (0..=10).map(|at| (at, at)).collect();
     assert_eq!(read(&mut broker, page(0, None, 0, 0)), (all.clone(), 11));
@@ -283,21 +253,14 @@ fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
     let mut broker = broker.restart(Fsync::OnCommit);
     let next = read(&mut broker, page(0, None, 0, 0));
     assert_eq!(next.0, all, "from the files");
-    let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-    broker.cores[0]
-        .hosts_mut()
-        .logs_mut()
-        .expect("logs")
-        .engine(at)
-        .expect("there")
-        .move_start(at.log, Offset(5));
+    broker.move_start(5);
     broker.run(MS * 20);
     assert_eq!(call(&mut broker, page(4, None, 0, 0)), cursor(true, 4, 5));
 }
 
 #[test]
 fn a_page_of_many_records_in_one_batch_begins_and_ends_inside() {
-    let mut broker = broker(0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let records = Records::from_payloads((0..20_000_u64).map(u64::to_be_bytes));
     broker.send(0, Job::new(JobToken(1), records, None));
     broker.run(MS * 50);
@@ -314,8 +277,7 @@ fn a_page_of_many_records_in_one_batch_begins_and_ends_inside() {
 
 #[test]
 fn a_time_is_found_in_any_segment_and_between_any_records() {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let payload = vec![7; 10_000];
     for step in 0..250_u64 {
         broker.unix_ms = 10_000 + 10 * (step / 2);
@@ -343,7 +305,7 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
 
 #[test]
 fn an_empty_log_has_no_time_and_no_records() {
-    let mut broker = broker(0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     assert_eq!(call(&mut broker, StreamRequest::TimeOf { at_ms: 0 }), Reply::TimeOf(None));
     assert_eq!(read(&mut broker, page(0, None, 0, 0)), (Vec::new(), 0));
     assert_eq!(state(&mut broker, "k"), (None, None, None));
@@ -351,17 +313,14 @@ fn an_empty_log_has_no_time_and_no_records() {
 
 #[test]
 fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
-    let mut broker = broker(0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     assert_eq!(call(&mut broker, commit(0, &[put("k", "1")])), Reply::Placed(Offset(0)));
     assert_eq!(state(&mut broker, "k"), is("1", 0, 0));
-    broker.disk.choose_faults(|disk_op| {
-        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.inject_in("slots/", OpKind::Write, IO_ERROR);
     send(&mut broker, 1, commit(1, &[put("k", "2")]));
     send(&mut broker, 2, publish_if(9, 0));
     broker.run(MS * 30);
-    let replies = take_replies(&mut broker);
+    let replies = broker.replies();
     let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped { volume: 0 }));
     assert!(
         replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))),
@@ -378,7 +337,7 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
 
 #[test]
 fn state_is_refused_where_damage_may_hide_a_newer_value() {
-    let mut broker = broker(0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     for (number, key) in [(0, "old"), (1, "hit"), (2, "new")] {
         let done = call(&mut broker, commit(number, &[put(key, "v")]));
         assert_eq!(done, Reply::Placed(Offset(number)));
@@ -400,14 +359,14 @@ fn state_is_refused_where_damage_may_hide_a_newer_value() {
 /// Returns the replies to a commit in flight, a conditional publish queued behind it, and a read, when the log is taken
 /// away.
 fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Option<Reply>)> {
-    let mut broker = broker(3).restart(Fsync::OnCommit);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 3).restart(Fsync::OnCommit);
     assert_eq!(call(&mut broker, commit(3, &[])), Reply::Placed(Offset(3)));
     send(&mut broker, 1, commit(4, &[put("k", "v")]));
     send(&mut broker, 2, publish_if(5, 0));
     send(&mut broker, 3, page(0, None, 0, 0));
     broker.turn();
-    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    broker.cores[0].handle_admin(broker.now, ToCore::Logs([order(key)].into()));
+    let key = broker.log_key(LogRole::Records);
+    broker.order(0, order(key));
     broker.run(MS * 50);
     let mut replies: Vec<_> = std::mem::take(&mut broker.outputs)
         .into_iter()
@@ -434,10 +393,8 @@ fn requests_are_returned_when_a_shard_moves_and_refused_when_it_is_deleted() {
 
 #[test]
 fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long() {
-    let mut broker = broker(1);
-    broker.disk.choose_faults(|disk_op| {
-        (disk_op.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(20)))
-    });
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
+    broker.inject(OpKind::Write, Fault::Stall(Duration::from_secs(20)));
     let value = "v".repeat(1 << 19);
     for token in 0..100 {
         let changes = [put("k", &value)];
@@ -445,13 +402,13 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
     }
     send(&mut broker, 100, publish_if(7, 0));
     broker.run(CoreLimits::default().publish_queue_wait + MS * 200);
-    let replies = take_replies(&mut broker);
+    let replies = broker.replies();
     let overloaded =
         replies.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
     assert!(overloaded > 0 && overloaded == replies.len(), "{replies:?}");
     broker.disk.choose_faults(|_| None);
     broker.run(Duration::from_secs(30));
-    let placed = take_replies(&mut broker);
+    let placed = broker.replies();
     let all: Vec<u64> = placed.iter().map(|(token, _)| *token).collect();
     assert_eq!(placed.len() + overloaded, 101, "each is answered once");
     assert!(all.is_sorted() && placed.iter().all(|(_, reply)| matches!(reply, Reply::Placed(_))));
@@ -459,18 +416,17 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
 
 #[test]
 fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() {
-    let mut broker = broker(2);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 2);
     for number in 0..200 {
         let (key, value) = (format!("k{number}"), [7; 1_000]);
         send(&mut broker, 1, commit(number, &[StateChange::Put { key: key.as_bytes(), value: &value }]));
         broker.run(MS * 2);
     }
     broker.run(MS * 30);
-    take_replies(&mut broker);
+    broker.replies();
     assert_eq!(state(&mut broker, "none"), (None, None, Some(201)));
     let all = Arc::clone(&broker.cores[0].env_mut().limits);
-    broker.cores[0].env_mut().limits =
-        Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
+    broker.set_limits(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
     broker.run(MS * 100);
     let read = || StreamRequest::State { key: Bytes::from_static(b"k1") };
     assert!(matches!(call(&mut broker, read()), Reply::Refused(RequestRefused::Limit(_))));
@@ -481,7 +437,7 @@ fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() 
 
 #[test]
 fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
-    let mut broker = broker(1);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     (1..=20).for_each(|token| broker.publish(0, token, None));
     broker.run(MS * 20);
     let acked = broker.outputs.drain(..).map(|output| match output {
@@ -500,7 +456,7 @@ fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
 
 #[test]
 fn a_subscriber_that_arrives_during_a_write_gets_its_records_live() {
-    let mut broker = broker(1);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 1);
     let records = Records::from_payloads([b"one", b"two"]);
     broker.send(0, Job::new(JobToken(1), records.clone(), None));
     broker.turn();
@@ -519,8 +475,7 @@ fn a_busy_core_applies_retention_before_its_interval_ends() {
     let retention = Retention { bytes: Some(100 * MIB), age_ms: None };
     let settings =
         || StoreSettings { retention, retain_every: Duration::from_secs(60), ..settings(Fsync::OnCommit) };
-    let disk = SimDisk::new(1, &[512 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let (mut broker, _) = TestBroker::over_with(disk, &settings, 1);
+    let (mut broker, _) = TestBroker::over_with(empty_disk(512 * MIB), &settings, 1);
     broker.serve(0, LogSource::New);
     let records = Records::from_payloads([vec![0; 250_000]]);
     let mut retired_after = |batches| {
@@ -545,8 +500,7 @@ fn large_batches_are_merged_only_when_more_wait_than_may_be_in_flight() {
         segment_bytes_max: 16 * MIB,
         ..settings(Fsync::OnCommit)
     };
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let (mut broker, _) = TestBroker::over_with(disk, &settings, 1);
+    let mut broker = TestBroker::with_settings(&settings);
     broker.serve(0, LogSource::New);
     let records = Records::from_payloads([vec![0; 250_000]]);
     let writes = [8, 20].map(|batches| {
@@ -560,7 +514,7 @@ fn large_batches_are_merged_only_when_more_wait_than_may_be_in_flight() {
 
 #[test]
 fn joined_publishes_count_once_each_even_if_they_wait_for_room() {
-    let mut broker = broker(0);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     broker.send(
         0,
         Job { publishes: 3, ..Job::new(JobToken(0), Records::from_payloads(["a", "b", "c"]), None) },

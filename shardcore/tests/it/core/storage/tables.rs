@@ -19,8 +19,7 @@ struct Work {
 }
 
 fn table() -> TestBroker {
-    let mut broker = TestBroker::new(Fsync::OnCommit);
-    broker.serve(0, LogSource::New);
+    let mut broker = TestBroker::leading(Fsync::OnCommit, 0);
     let cleanup = Cleanup {
         policy: CleanupPolicy::Compact,
         tombstone_retention_ms: Some(60_000),
@@ -62,7 +61,7 @@ fn wait(broker: &mut TestBroker, seconds: u64) -> Work {
 
 fn removed(broker: &TestBroker) -> u64 {
     let logs = broker.cores[0].hosts().logs().expect("there is a disk");
-    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+    let key = broker.log_key(LogRole::Records);
     logs.find(key).and_then(|at| logs.log(at)).expect("it is open").removed_from(Offset(0))
 }
 

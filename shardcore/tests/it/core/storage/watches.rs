@@ -83,9 +83,7 @@ fn events(broker: &mut TestBroker, token: u64) -> (Vec<Shown>, Option<WatchEnd>)
 }
 
 fn offsets(broker: &mut TestBroker, token: u64) -> Vec<u64> {
-    let (events, end) = events(broker, token);
-    assert_eq!(end, None);
-    events.into_iter().map(|(at, ..)| at).collect()
+    events_of(broker, token).into_iter().map(|(at, ..)| at).collect()
 }
 
 /// Writes to `keys` keys in turn, and waits for all replies.
@@ -108,11 +106,9 @@ fn held(broker: &TestBroker) -> (usize, usize) {
 fn a_watch_receives_only_settled_changes() {
     let mut broker = open(Fsync::OnCommit);
     send(&mut broker, 1, put(1, b"before"));
-    let began = {
-        begin(&mut broker, 1, b"k1", WatchFrom::Now);
-        broker.turn();
-        started(&mut broker, 1)
-    };
+    begin(&mut broker, 1, b"k1", WatchFrom::Now);
+    broker.turn();
+    let began = started(&mut broker, 1);
     assert_eq!(began, Started { resume: Offset(0), resnapshot: false, values: 0, counted: false });
     pull(&mut broker, 1);
     broker.turn();
@@ -217,11 +213,8 @@ fn current_values_come_first_also_those_that_are_only_in_the_log() {
         (began.resume, began.resnapshot, began.values, began.counted),
         (Offset(20_002), false, 9_999, true)
     );
-    let (values, changes) = {
-        let mut found = events_of(&mut broker, 1);
-        let changes = found.split_off(9_999);
-        (found, changes)
-    };
+    let mut values = events_of(&mut broker, 1);
+    let changes = values.split_off(9_999);
     assert_eq!(changes, [(20_002, "k7".to_owned(), Some(9))]);
     let mut keys: Vec<&str> = values.iter().map(|(_, key, _)| key.as_str()).collect();
     keys.sort_unstable();
@@ -266,10 +259,7 @@ fn a_failed_log_sends_no_unsettled_change_and_history_stays_readable() {
     call(&mut broker, put(1, b"one"));
     watch(&mut broker, 1, ALL, WatchFrom::Now);
     pull(&mut broker, 1);
-    broker.disk.choose_faults(|disk_op| {
-        let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.inject_in("slots/", OpKind::Write, IO_ERROR);
     send(&mut broker, 9, put(1, b"two"));
     broker.run(Duration::from_millis(20));
     assert!(take_replies(&mut broker).is_empty());
@@ -291,9 +281,7 @@ fn a_page_that_cannot_be_read_ends_the_watch_that_wanted_it_and_no_other() {
     fill(&mut broker, 2_000, 70, &[5; 700]);
     let mut broker = restart(broker, Fsync::OnCommit);
     watch(&mut broker, 1, ALL, WatchFrom::Now);
-    broker.disk.choose_faults(|disk_op| {
-        (disk_op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
+    broker.inject(OpKind::Read, IO_ERROR);
     watch(&mut broker, 2, ALL, WatchFrom::Offset(Offset(3)));
     let (found, end) = events(&mut broker, 2);
     assert!(found.is_empty(), "{found:?}");
@@ -321,9 +309,7 @@ fn many_that_read_the_log_at_once_do_not_keep_a_get_waiting() {
     let mut broker = restart(broker, Fsync::OnCommit);
     broker.cores[0].hosts_mut().cache_mut(CACHE).expect("it is served").set_memory(64 << 10);
     call(&mut broker, put(71, &[6; 60_000]));
-    broker.disk.choose_faults(|disk_op| {
-        (disk_op.kind == OpKind::Read).then_some(Fault::Stall(Duration::from_millis(10)))
-    });
+    broker.inject(OpKind::Read, Fault::Stall(Duration::from_millis(10)));
     let alone = time_of_get(&mut broker, 3);
     for token in 100..300 {
         begin(&mut broker, token, ALL, WatchFrom::Offset(Offset(0)));
@@ -349,8 +335,7 @@ fn a_shard_that_is_being_read_gives_watches_back_and_a_broken_one_says_why() {
         send(&mut broker, 9, put(number, &[7; 2_000]));
     }
     broker.run(Duration::from_millis(50));
-    broker.disk.kill();
-    let (mut broker, logs) = TestBroker::over(broker.disk, Fsync::OnCommit, 1);
+    let (mut broker, logs) = broker.kill_and_recover(Fsync::OnCommit);
     serve(&mut broker, logs);
     broker.turn_once();
     begin(&mut broker, 1, ALL, WatchFrom::Retained);
@@ -430,7 +415,7 @@ fn large_values_that_nobody_reads_do_not_take_more_than_all_watches_may_hold() {
     fill(&mut broker, 3, 3, &vec![9; 1 << 20]);
     let mut broker = restart(broker, Fsync::OnCommit);
     let limits = CoreLimits { subscriber_queues_bytes_max: 64 << 20, ..CoreLimits::default() };
-    broker.cores[0].env_mut().limits = Arc::new(limits);
+    broker.set_limits(limits);
     watch(&mut broker, 900, ALL, WatchFrom::Now);
     broker.run(Duration::from_millis(100));
     for token in 0..200 {

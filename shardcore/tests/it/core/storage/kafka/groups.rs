@@ -185,7 +185,7 @@ fn a_static_leader_learns_that_it_still_leads_if_it_can_skip_the_assignment() {
 
 #[test]
 fn an_empty_group_waits_for_further_members_but_not_beyond_the_rebalance_timeout() {
-    let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
+    let disk = empty_disk(256 * MIB);
     let delay = Duration::from_secs(3);
     let mut rig = Rig::over(TestBroker::with_rebalance_delay(disk, &|| settings(Fsync::OnCommit), 1, delay));
     for (count, wait_ms) in [(1, 3_000), (3, 7_000), (10, 20_000)] {

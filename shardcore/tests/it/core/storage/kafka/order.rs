@@ -73,7 +73,7 @@ impl Producer {
 
 fn stall_disk(rig: &mut Rig, seconds: u64) {
     let stall = Duration::from_secs(seconds);
-    rig.broker.disk.choose_faults(move |op| (op.kind == OpKind::Write).then_some(Fault::Stall(stall)));
+    rig.broker.inject(OpKind::Write, Fault::Stall(stall));
     rig.run(100);
     rig.broker.disk.choose_faults(|_| None);
 }
