@@ -1,7 +1,6 @@
 //! Publishes that are decoded in place get the same outcome as those that are not.
 
-use felix_wire::client::{CacheGet, EventBatch, RecordRun, Records, StartPosition, Subscribe};
-use felix_wire::id::ShardIndex;
+use felix_wire::client::{EventBatch, RecordRun, Records, StartPosition};
 use proptest::prelude::*;
 
 use super::*;
@@ -56,37 +55,11 @@ fn encode(number: u64, sent: &Sent) -> BytesMut {
             let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
             encode_publish(&head(stream, key.as_deref(), *acked), payloads, &mut out).unwrap();
         }
-        Sent::Broken { at, cut } => {
-            let mut whole = publish(number, Some(b"k"), 20);
-            if *cut {
-                let payload = whole.split_off(12);
-                let flags = u16::from_be_bytes([whole[6], whole[7]]);
-                return frame(flags, &payload[..payload.len().saturating_sub(1 + at)]);
-            }
-            let place = 12 + at % (whole.len() - 12);
-            whole[place] ^= 0x11;
-            return whole;
-        }
+        Sent::Broken { at, cut } => return broken(publish(number, Some(b"k"), 20), *at, *cut),
         Sent::Width { shards } => {
-            let width = PublishWidth {
-                tenant_id: TENANT.into(),
-                namespace: NAMESPACE.into(),
-                stream: "s".into(),
-                shards: *shards,
-                routing: KeyMapping::JumpHash,
-            };
-            Message::PublishWidth(width).encode_frame(&mut out);
+            messages::publish_width(*shards, KeyMapping::JumpHash).encode_frame(&mut out)
         }
-        Sent::Cached => {
-            let get = CacheGet {
-                tenant_id: TENANT.into(),
-                namespace: NAMESPACE.into(),
-                cache: "s".into(),
-                key: "k".into(),
-                request_id: Some(RequestId(number)),
-            };
-            Message::CacheGet(get).encode_frame(&mut out);
-        }
+        Sent::Cached => messages::get(number, "s", "k").encode_frame(&mut out),
     }
     out
 }
@@ -105,17 +78,8 @@ fn outcome(pieces: &[Bytes]) -> ([Vec<Frame>; 2], Vec<Vec<Bytes>>) {
     }
     let reader = pair.publisher();
     let held = [0, 1].map(|shard| {
-        let subscribe = Subscribe {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            stream: "s".into(),
-            subscription_id: None,
-            queue_capacity: None,
-            start: Some(StartPosition::Earliest),
-            shard: Some(ShardIndex(shard)),
-        };
         pair.event_streams.clear();
-        pair.send(reader, &Message::Subscribe(subscribe));
+        pair.send(reader, &messages::subscribe(Some(StartPosition::Earliest), Some(shard)));
         pair.run(MS * 50);
         let events = pair.event_streams[0];
         assert!(pair.next(events).is_some(), "the frame that names the subscription");

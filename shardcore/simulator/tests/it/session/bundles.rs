@@ -85,10 +85,7 @@ impl Broker {
     }
 
     fn stream_with(&mut self, private: Features, actions: &[&str]) -> (StreamId, Option<BundleWindow>) {
-        let stream = self.pair.open();
-        self.pair.send(stream, &auth_with(&token(&actions.concat(), actions), private));
-        let response = self.pair.next(stream).unwrap();
-        let Ok(Message::AuthOk(ok)) = Message::decode(&response.payload) else { panic!("{response:?}") };
+        let (stream, ok) = self.pair.handshake(&auth_with(&token(&actions.concat(), actions), private));
         (stream, ok.bundle_window)
     }
 

@@ -1,11 +1,10 @@
 //! Requests about caches and counters of one stream.
 
 use felix_wire::client::{
-    CacheCondition, CacheConditionResult, CacheDelete, CacheGet, CachePut, CachePutIf, CacheShards,
-    CacheShardsView, CacheValue, CounterAdd, CounterGet, CounterValue, KeyList, RefusalReason, ShardKind,
-    ShardOwners, Subscribe,
+    CacheCondition, CacheConditionResult, CachePutIf, CacheShardsView, CacheValue, CounterGet, CounterValue,
+    KeyList, RefusalReason,
 };
-use felix_wire::id::{ProducerId, Sequence, ShardIndex};
+use felix_wire::id::{Sequence, ShardIndex};
 
 use super::*;
 
@@ -15,25 +14,11 @@ pub(super) fn client(pair: &mut Pair) -> StreamId {
 }
 
 pub(super) fn put(request: u64, key: &str, value: &[u8]) -> BytesMut {
-    encoded(&Message::CachePut(CachePut {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        key: key.to_owned().into(),
-        value: Bytes::copy_from_slice(value),
-        request_id: Some(RequestId(request)),
-        ttl_ms: None,
-    }))
+    encoded(&messages::put(request, key, value))
 }
 
 pub(super) fn get(request: u64, cache: &str, key: &str) -> BytesMut {
-    encoded(&Message::CacheGet(CacheGet {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: cache.to_owned().into(),
-        key: key.to_owned().into(),
-        request_id: Some(RequestId(request)),
-    }))
+    encoded(&messages::get(request, cache, key))
 }
 
 pub(super) fn encoded(message: &Message<'_>) -> BytesMut {
@@ -73,24 +58,15 @@ pub(super) fn take_replies(pair: &mut Pair, stream: StreamId) -> Vec<String> {
 fn requests_sent_at_once_are_answered_in_their_order_and_errors_keep_their_place() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = client(&mut pair);
-    let mut sent = BytesMut::new();
-    for part in [
+    let sent = [
         put(1, "a", b"x"),
         get(2, "nowhere", "a"),
         get(3, "s", "a"),
         get(4, "s", "b"),
-        encoded(&Message::CacheDelete(CacheDelete {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            cache: "s".into(),
-            key: "a".into(),
-            request_id: Some(RequestId(5)),
-        })),
+        encoded(&messages::delete(5, "a")),
         get(6, "s", "a"),
-    ] {
-        sent.extend_from_slice(&part);
-    }
-    pair.write(stream, &sent);
+    ];
+    pair.write(stream, &sent.concat());
     let responses = take_replies(&mut pair, stream);
     assert_eq!(
         responses,
@@ -114,19 +90,7 @@ fn conditions_counters_widths_and_owners_are_answered() {
             request_id: RequestId(request),
         }))
     };
-    let add = |delta, request| {
-        encoded(&Message::CounterAdd(CounterAdd {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            cache: "s".into(),
-            key: "k".into(),
-            delta,
-            producer_id: None,
-            sequence: None,
-            request_id: RequestId(request),
-            id: None,
-        }))
-    };
+    let add = |delta, request| encoded(&messages::add(request, "k", delta, None, None));
     for part in [
         put_if(CacheCondition::Version(7), 1),
         put_if(CacheCondition::Absent, 2),
@@ -135,19 +99,8 @@ fn conditions_counters_widths_and_owners_are_answered() {
         add(i64::MAX, 5),
         add(1, 6),
         add(-1, 7),
-        encoded(&Message::CacheShards(CacheShards {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            cache: "s".into(),
-            request_id: RequestId(8),
-        })),
-        encoded(&Message::ShardOwners(ShardOwners {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            name: "s".into(),
-            kind: ShardKind::Cache,
-            request_id: RequestId(9),
-        })),
+        encoded(&messages::cache_shards(8)),
+        encoded(&messages::cache_owners(9)),
     ] {
         pair.write(stream, &part);
     }
@@ -175,7 +128,7 @@ fn excess_requests_are_refused_and_an_unserved_shard_is_reported_in_time() {
     let limits = CoreLimits { requests_max: 2, ..CoreLimits::default() };
     let mut pair = Pair::new(limits, true);
     let stream = client(&mut pair);
-    without_log(&mut pair);
+    pair.without_log(Resource::Cache);
     let mut sent = BytesMut::new();
     (1..=4).for_each(|request| sent.extend_from_slice(&put(request, "a", b"x")));
     pair.write(stream, &sent);
@@ -200,40 +153,16 @@ fn a_stream_with_as_many_unanswered_as_it_may_have_is_read_on_when_they_are_answ
     assert_eq!(responses, (1..=50).map(|request| format!("ok {request}")).collect::<Vec<_>>());
 }
 
-/// A cache whose shard has no log, so its requests wait until they time out.
-pub(super) fn without_log(pair: &mut Pair) {
-    let mut routes = Pair::streams().to_vec();
-    let owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
-    routes[1] = Arc::new(StreamRoute { log: Some(Default::default()), owners, ..(*routes[1]).clone() });
-    let routes = Arc::new(Routes::new(2, routes, [Arc::from(TENANT)]));
-    pair.core.handle_admin(pair.now, ToCore::Routes(routes));
-}
-
 #[test]
 fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let token = token("c", &["cache.read", "cache.write", "stream.subscribe"]);
     let stream = pair.authed(&token);
-    without_log(&mut pair);
-    let subscribe = Message::Subscribe(Subscribe {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: "s".into(),
-        subscription_id: None,
-        queue_capacity: None,
-        start: None,
-        shard: None,
-    });
+    pair.without_log(Resource::Cache);
     let mut sent = BytesMut::new();
     sent.extend_from_slice(&put(1, "a", b"x"));
-    sent.extend_from_slice(&encoded(&subscribe));
-    let width = CacheShards {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        request_id: RequestId(2),
-    };
-    sent.extend_from_slice(&encoded(&Message::CacheShards(width)));
+    sent.extend_from_slice(&encoded(&messages::subscribe(None, None)));
+    sent.extend_from_slice(&encoded(&messages::cache_shards(2)));
     // An invalid message fails only its frame; an invalid frame ends the stream.
     let mut nonsense = encoded(&Message::Topology);
     let last = nonsense.len() - 1;
@@ -256,19 +185,7 @@ fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them
 fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = client(&mut pair);
-    let add = |request, producer: Option<u64>, sequence: Option<u64>| {
-        encoded(&Message::CounterAdd(CounterAdd {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            cache: "s".into(),
-            key: "k".into(),
-            delta: 5,
-            producer_id: producer.map(ProducerId),
-            sequence: sequence.map(Sequence),
-            request_id: RequestId(request),
-            id: None,
-        }))
-    };
+    let add = |request, producer, sequence| encoded(&messages::add(request, "k", 5, producer, sequence));
     for part in [
         add(1, Some(7), Some(0)),
         add(2, None, None),
@@ -295,34 +212,16 @@ fn an_oversized_key_is_refused_alike_in_every_request() {
     let stream = client(&mut pair);
     let key = "k".repeat(65_536);
     let (tenant_id, namespace, cache) = (TENANT.into(), NAMESPACE.into(), "s".into());
-    let delete =
-        CacheDelete { tenant_id, namespace, cache, key: key.clone().into(), request_id: Some(RequestId(3)) };
-    let (tenant_id, namespace, cache) = (TENANT.into(), NAMESPACE.into(), "s".into());
-    let add = CounterAdd {
-        tenant_id,
-        namespace,
-        cache,
-        key: key.clone().into(),
-        delta: 1,
-        request_id: RequestId(4),
-        producer_id: None,
-        sequence: None,
-        id: None,
-    };
-    let (tenant_id, namespace, cache) = (TENANT.into(), NAMESPACE.into(), "s".into());
     let sum = CounterGet { tenant_id, namespace, cache, key: key.clone().into(), request_id: RequestId(5) };
     for request in [
-        put(1, &key, b"x"),
-        get(2, "s", &key),
-        encoded(&Message::CacheDelete(delete)),
-        encoded(&Message::CounterAdd(add)),
-        encoded(&Message::CounterGet(sum)),
+        messages::put(1, &key, b"x"),
+        messages::get(2, "s", &key),
+        messages::delete(3, &key),
+        messages::add(4, &key, 1, None, None),
+        Message::CounterGet(sum),
     ] {
-        pair.write(stream, &request);
-        let frame = pair.next(stream).expect("an answer");
-        let Ok(Message::Error(error)) = Message::decode(&frame.payload) else { panic!("{frame:?}") };
-        assert_eq!(error.code, Some(ErrorCode::InvalidRequest));
-        assert_eq!(error.message, "a key must be at most 65535 bytes");
+        let (code, why) = pair.refusal(stream, &request);
+        assert_eq!((code, &*why), (ErrorCode::InvalidRequest, "a key must be at most 65535 bytes"));
     }
 }
 

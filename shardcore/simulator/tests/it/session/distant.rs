@@ -1,6 +1,6 @@
 //! Tests a client that is far from its broker.
 
-use felix_wire::client::{StartPosition, Subscribe};
+use felix_wire::client::StartPosition;
 
 use super::*;
 
@@ -22,16 +22,7 @@ fn a_replay_over_a_round_trip_of_200_ms_reaches_15_mb_per_second() {
     pair.quic.set_receive_window(pair.conn, 16 << 20);
     let reader = pair.open();
     pair.send(reader, &auth(&token("p", &BOTH)));
-    let subscribe = Subscribe {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        stream: "s".into(),
-        subscription_id: None,
-        start: Some(StartPosition::Earliest),
-        shard: None,
-        queue_capacity: None,
-    };
-    pair.send(reader, &Message::Subscribe(subscribe));
+    pair.send(reader, &messages::subscribe(Some(StartPosition::Earliest), None));
     let received: Vec<usize> = (0..20)
         .map(|_| {
             pair.run(round_trip);

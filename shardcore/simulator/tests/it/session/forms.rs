@@ -1,13 +1,10 @@
 //! Compares binary requests with their JSON equivalents.
 
-use felix_wire::client::{
-    CacheDelete, CacheGet, CachePut, CacheValue, CounterAdd, Form, GroupPoll, RefusalReason, ShardKind,
-    ShardOwners,
-};
+use felix_wire::client::{CacheValue, Form, GroupPoll, RefusalReason};
 use felix_wire::features::Features;
-use felix_wire::id::{ProducerId, Sequence, ShardIndex};
+use felix_wire::id::{Sequence, ShardIndex};
 
-use super::caches::without_log;
+use super::messages::{delete, get, put};
 use super::*;
 
 /// `auth` of a client that offers these private bits.
@@ -19,58 +16,8 @@ const BOTH_OF_CACHES: [&str; 2] = ["cache.read", "cache.write"];
 
 /// Opens a stream for such a client, and returns the features that the broker announced.
 pub fn stream_of(pair: &mut Pair, private: Features, actions: &[&str]) -> (StreamId, Features) {
-    let token = token("c", actions);
-    let stream = pair.open();
-    pair.send(stream, &auth_with(&token, private));
-    let reply = pair.next(stream).expect("an answer to auth");
-    let Ok(Message::AuthOk(ok)) = Message::decode(&reply.payload) else { panic!("{reply:?}") };
+    let (stream, ok) = pair.handshake(&auth_with(&token("c", actions), private));
     (stream, ok.features())
-}
-
-fn put(request: u64, value: &[u8]) -> Message<'static> {
-    Message::CachePut(CachePut {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        key: "a".into(),
-        value: Bytes::copy_from_slice(value),
-        request_id: Some(RequestId(request)),
-        ttl_ms: None,
-    })
-}
-
-fn get(request: u64, cache: &'static str) -> Message<'static> {
-    Message::CacheGet(CacheGet {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: cache.into(),
-        key: "a".into(),
-        request_id: Some(RequestId(request)),
-    })
-}
-
-fn delete(request: u64) -> Message<'static> {
-    Message::CacheDelete(CacheDelete {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        key: "a".into(),
-        request_id: Some(RequestId(request)),
-    })
-}
-
-fn add(request: u64, sequence: Option<u64>) -> Message<'static> {
-    Message::CounterAdd(CounterAdd {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        key: "n".into(),
-        delta: -3,
-        request_id: RequestId(request),
-        producer_id: sequence.map(|_| ProducerId(9)),
-        sequence: sequence.map(Sequence),
-        id: None,
-    })
 }
 
 fn encoded(requests: &[(Form, Message<'_>)]) -> BytesMut {
@@ -104,13 +51,10 @@ pub fn take_replies(pair: &mut Pair, stream: StreamId) -> Vec<String> {
 }
 
 /// The response to an `auth` with this second word and private version.
-fn handshake(pair: &mut Pair, hi: u32, private_version: Option<u32>) -> felix_wire::client::AuthOk {
-    let (stream, token) = (pair.open(), token("c", &BOTH_OF_CACHES));
+fn handshake(pair: &mut Pair, hi: u32, private_version: Option<u32>) -> AuthOk {
+    let token = token("c", &BOTH_OF_CACHES);
     let Message::Auth(auth) = auth(&token) else { unreachable!() };
-    pair.send(stream, &Message::Auth(Auth { client_features_hi: Some(hi), private_version, ..auth }));
-    let reply = pair.next(stream).expect("a response to auth");
-    let Ok(Message::AuthOk(ok)) = Message::decode(&reply.payload) else { panic!("{reply:?}") };
-    ok
+    pair.handshake(&Message::Auth(Auth { client_features_hi: Some(hi), private_version, ..auth })).1
 }
 
 #[test]
@@ -148,17 +92,17 @@ fn each_request_is_answered_in_the_form_it_came_in_and_in_its_order() {
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
     let large = vec![7; 50_000];
     let sent = encoded(&[
-        (Json, put(1, b"x")),
-        (Binary, get(2, "s")),
-        (Json, get(3, "s")),
-        (Binary, put(4, b"")),
-        (Binary, get(5, "nowhere")),
-        (Json, get(6, "nowhere")),
-        (Binary, get(7, "s")),
-        (Binary, put(8, &large)),
-        (Binary, get(9, "s")),
-        (Binary, delete(10)),
-        (Binary, delete(11)),
+        (Json, put(1, "a", b"x")),
+        (Binary, get(2, "s", "a")),
+        (Json, get(3, "s", "a")),
+        (Binary, put(4, "a", b"")),
+        (Binary, get(5, "nowhere", "a")),
+        (Json, get(6, "nowhere", "a")),
+        (Binary, get(7, "s", "a")),
+        (Binary, put(8, "a", &large)),
+        (Binary, get(9, "s", "a")),
+        (Binary, delete(10, "a")),
+        (Binary, delete(11, "a")),
     ]);
     pair.write(stream, &sent);
     // The large value takes several round trips, each way.
@@ -187,8 +131,11 @@ fn a_frame_over_the_limit_is_refused_also_behind_those_that_are_taken_in_place()
     let limits = CoreLimits { frame_bytes_max: 2_048, ..CoreLimits::default() };
     let mut pair = Pair::new(limits, true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
-    pair.write(stream, &encoded(&[(Form::Binary, get(1, "s"))]));
-    pair.write(stream, &encoded(&[(Form::Binary, get(2, "s")), (Form::Binary, put(3, &[7; 2_100]))]));
+    pair.write(stream, &encoded(&[(Form::Binary, get(1, "s", "a"))]));
+    pair.write(
+        stream,
+        &encoded(&[(Form::Binary, get(2, "s", "a")), (Form::Binary, put(3, "a", &[7; 2_100]))]),
+    );
     let received = take_replies(&mut pair, stream);
     assert_eq!(received, ["binary 1 =none None", "binary 2 =none None", "binary LimitExceeded"]);
 }
@@ -198,15 +145,9 @@ fn refusals_that_come_late_have_the_form_of_their_own_request() {
     use Form::{Binary, Json};
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
-    without_log(&mut pair);
-    let owners = Message::ShardOwners(ShardOwners {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        name: "s".into(),
-        kind: ShardKind::Cache,
-        request_id: RequestId(3),
-    });
-    pair.write(stream, &encoded(&[(Binary, put(1, b"x")), (Json, put(2, b"x")), (Json, owners)]));
+    pair.without_log(Resource::Cache);
+    let owners = messages::cache_owners(3);
+    pair.write(stream, &encoded(&[(Binary, put(1, "a", b"x")), (Json, put(2, "a", b"x")), (Json, owners)]));
     pair.run(MS * 2_500);
     let received = take_replies(&mut pair, stream);
     assert_eq!(received, ["binary ShardUnavailable", "json ShardUnavailable", "json 1 owners"]);
@@ -232,6 +173,7 @@ fn numbers_and_polls_are_refused_in_the_binary_form_too() {
         lease: None,
         holder: None,
     });
+    let add = |request, sequence: Option<u64>| messages::add(request, "n", -3, sequence.map(|_| 9), sequence);
     let requests = [add(1, None), add(2, Some(0)), add(3, Some(2)), poll];
     pair.write(stream, &encoded(&requests.map(|request| (Form::Binary, request))));
     let gap = format!("binary 3 {:?}", RefusalReason::SequenceGap { expected: Sequence(1) });
@@ -243,12 +185,12 @@ fn numbers_and_polls_are_refused_in_the_binary_form_too() {
 fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
-    let mut broken = encoded(&[(Form::Binary, put(1, b"x"))]);
+    let mut broken = encoded(&[(Form::Binary, put(1, "a", b"x"))]);
     broken[20..40].fill(0xff);
-    broken.extend_from_slice(&encoded(&[(Form::Binary, put(2, b"x"))]));
+    broken.extend_from_slice(&encoded(&[(Form::Binary, put(2, "a", b"x"))]));
     // A message that only brokers send is not a valid request.
     let reply = Message::CacheOk(felix_wire::client::CacheOk { request_id: RequestId(3) });
-    broken.extend_from_slice(&encoded(&[(Form::Binary, reply), (Form::Binary, get(4, "s"))]));
+    broken.extend_from_slice(&encoded(&[(Form::Binary, reply), (Form::Binary, get(4, "s", "a"))]));
     // Combining it with another flag is invalid.
     broken.extend_from_slice(&frame(0x8001, b"1234"));
     pair.write(stream, &broken);
@@ -264,6 +206,6 @@ fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
         ]
     );
     let (other, _) = stream_of(&mut pair, Features::ORDERED_ANSWERS, &BOTH_OF_CACHES);
-    pair.write(other, &encoded(&[(Form::Binary, get(1, "s")), (Form::Json, get(2, "s"))]));
+    pair.write(other, &encoded(&[(Form::Binary, get(1, "s", "a")), (Form::Json, get(2, "s", "a"))]));
     assert_eq!(take_replies(&mut pair, other), ["json InvalidRequest", "json 2 a=1 bytes Some(0)"]);
 }

@@ -75,14 +75,10 @@ impl Pair {
 
     /// A stream that gets the offsets of in-memory records.
     fn offset_publisher(&mut self) -> StreamId {
-        let (stream, token) = (self.open(), token("p", &BOTH));
+        let token = token("p", &BOTH);
         let Message::Auth(auth) = auth(&token) else { unreachable!() };
-        self.send(
-            stream,
-            &Message::Auth(Auth { client_features_hi: Some(u32::MAX), private_version: Some(1), ..auth }),
-        );
-        self.next(stream).unwrap();
-        stream
+        let auth = Auth { client_features_hi: Some(u32::MAX), private_version: Some(1), ..auth };
+        self.handshake(&Message::Auth(auth)).0
     }
 
     fn publish_all(&mut self, stream: StreamId, requests: std::ops::Range<u64>) {

@@ -2,9 +2,8 @@
 
 use std::num::NonZeroU64;
 
-use felix_wire::client::{CacheDelete, CacheGet, CachePut, CounterAdd, CounterGet, Form, WriteTag};
+use felix_wire::client::{CacheGet, CachePut, CounterAdd, CounterGet, Form, WriteTag};
 use felix_wire::features::Features;
-use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::ProducerId;
 use proptest::prelude::*;
 
@@ -88,16 +87,10 @@ fn encode(number: u64, key_op: &KeyOp) -> BytesMut {
     };
     let mut out = BytesMut::new();
     message.encode_frame_as(key_op.form, &mut out);
-    if let Sent::Broken { at, cut } = key_op.sent {
-        if cut {
-            let payload = out.split_off(HEADER_LEN);
-            let flags = u16::from_be_bytes([out[6], out[7]]);
-            return frame(flags, &payload[..payload.len().saturating_sub(1 + at)]);
-        }
-        let place = HEADER_LEN + at % (out.len() - HEADER_LEN);
-        out[place] ^= 0x11;
+    match key_op.sent {
+        Sent::Broken { at, cut } => broken(out, at, cut),
+        _ => out,
     }
-    out
 }
 
 /// Returns the responses on a stream whose token allows `actions`, and those to a get of each key with full
@@ -157,19 +150,10 @@ fn an_in_memory_cache_applies_a_tagged_write_once() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
     let send = |pair: &mut Pair, writer, value: Option<&'static str>| {
-        let [tenant_id, namespace, cache, key] = [TENANT, NAMESPACE, "s", "k"].map(Into::into);
-        let (request_id, mut frame) = (Some(RequestId(1)), BytesMut::new());
-        let message = match value.map(Bytes::from) {
-            Some(value) => Message::CachePut(CachePut {
-                tenant_id,
-                namespace,
-                cache,
-                key,
-                value,
-                request_id,
-                ttl_ms: None,
-            }),
-            None => Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id }),
+        let mut frame = BytesMut::new();
+        let message = match value {
+            Some(value) => messages::put(1, "k", value.as_bytes()),
+            None => messages::delete(1, "k"),
         };
         let tag = WriteTag { writer: NonZeroU64::new(writer).unwrap(), sequence: 0, is_retry: false };
         let tail = tag.encode(&message, &mut frame).unwrap();

@@ -55,15 +55,6 @@ fn members() -> Message<'static> {
     })
 }
 
-fn refusal(pair: &mut Pair, stream: StreamId, message: &Message<'_>) -> (ErrorCode, String) {
-    pair.send(stream, message);
-    let frame = pair.next(stream).expect("an answer");
-    match Message::decode(&frame.payload).expect("a message") {
-        Message::Error(error) => (error.code.expect("a code"), error.message.into_owned()),
-        other => panic!("{other:?}"),
-    }
-}
-
 fn groups(stream: &'static str) -> Message<'static> {
     Message::GroupList(GroupList {
         tenant_id: TENANT.into(),
@@ -81,14 +72,14 @@ fn groups_are_listed_only_to_whoever_manages_some() {
     let consumes = pair.authed(&token("c", &["stream.subscribe", "stream.publish"]));
     let manages = pair.authed(&token("m", &["stream.manage"]));
     for stream in ["s", "nowhere"] {
-        assert_eq!(refusal(&mut pair, consumes, &groups(stream)).0, ErrorCode::Forbidden, "{stream}");
+        assert_eq!(pair.refusal(consumes, &groups(stream)).0, ErrorCode::Forbidden, "{stream}");
     }
-    let (_, why) = refusal(&mut pair, manages, &join("s\n", &"g".repeat(999), "m", None));
+    let (_, why) = pair.refusal(manages, &join("s\n", &"g".repeat(999), "m", None));
     let lacks =
         format!("permission denied: the token lacks group.consume on group:{TENANT}/{NAMESPACE}/s?/ggg");
     assert!(why.starts_with(&lacks) && why.len() < 500, "{why}");
-    assert_eq!(refusal(&mut pair, manages, &groups("s")).0, ErrorCode::InvalidRequest, "it is not durable");
-    assert_eq!(refusal(&mut pair, manages, &groups("nowhere")).0, ErrorCode::NotFound);
+    assert_eq!(pair.refusal(manages, &groups("s")).0, ErrorCode::InvalidRequest, "it is not durable");
+    assert_eq!(pair.refusal(manages, &groups("nowhere")).0, ErrorCode::NotFound);
 }
 
 #[test]
@@ -99,11 +90,11 @@ fn to_be_a_member_needs_the_right_to_consume_and_to_see_them_that_to_manage_the_
     for message in [join("s", "g", "m", None), heartbeat("m"), leave(), members()] {
         let may_consume = !matches!(message, Message::GroupMembers(_));
         let (may, may_not) = if may_consume { (consumes, manages) } else { (manages, consumes) };
-        assert_eq!(refusal(&mut pair, may_not, &message).0, ErrorCode::Forbidden, "{message:?}");
-        let (code, why) = refusal(&mut pair, may, &message);
+        assert_eq!(pair.refusal(may_not, &message).0, ErrorCode::Forbidden, "{message:?}");
+        let (code, why) = pair.refusal(may, &message);
         assert_eq!((code, why.contains("durable")), (ErrorCode::InvalidRequest, true), "{why}");
     }
-    let (code, _) = refusal(&mut pair, consumes, &join("nowhere", "g", "m", None));
+    let (code, _) = pair.refusal(consumes, &join("nowhere", "g", "m", None));
     assert_eq!(code, ErrorCode::NotFound);
 }
 
@@ -113,7 +104,7 @@ fn names_and_terms_that_cannot_be_are_refused_with_their_reason() {
     let stream = pair.authed(&token("c", &["stream.subscribe"]));
     for name in ["", "a\nb", &"m".repeat(129)] {
         for message in [join("s", "g", name, None), heartbeat(name)] {
-            let (code, why) = refusal(&mut pair, stream, &message);
+            let (code, why) = pair.refusal(stream, &message);
             assert_eq!(
                 (code, why.contains("a member name must")),
                 (ErrorCode::InvalidRequest, true),
@@ -122,11 +113,11 @@ fn names_and_terms_that_cannot_be_are_refused_with_their_reason() {
         }
     }
     for group in ["", "a\nb", &"g".repeat(256)] {
-        let (code, why) = refusal(&mut pair, stream, &join("s", group, "m", None));
+        let (code, why) = pair.refusal(stream, &join("s", group, "m", None));
         assert_eq!((code, why.contains("a group name must")), (ErrorCode::InvalidRequest, true), "{why}");
     }
     for term in [0, 999, 600_001, u64::MAX] {
-        let (code, why) = refusal(&mut pair, stream, &join("s", "g", "m", Some(term)));
+        let (code, why) = pair.refusal(stream, &join("s", "g", "m", Some(term)));
         assert_eq!((code, why.contains("a term must")), (ErrorCode::InvalidRequest, true), "{why}");
     }
 }

@@ -2,7 +2,7 @@
 
 use felix_wire::client::inspect::{SubscriptionCursor, SubscriptionFilter, SubscriptionsList};
 use felix_wire::client::{
-    Commit, OffsetForTime, PublishIf, Records, ShardInspect, ShardKind, StateGet, StreamRead, Subscribe,
+    Commit, OffsetForTime, PublishIf, Records, ShardInspect, ShardKind, StateGet, StreamRead,
 };
 use felix_wire::id::{Offset, ProducerId, ShardIndex};
 
@@ -71,15 +71,6 @@ fn requests(stream: &str) -> [Message<'static>; 5] {
     ]
 }
 
-fn refusal(pair: &mut Pair, stream: StreamId, message: &Message<'_>) -> ErrorCode {
-    pair.send(stream, message);
-    let frame = pair.next(stream).expect("an answer");
-    match Message::decode(&frame.payload).expect("a message") {
-        Message::Error(error) => error.code.expect("a code"),
-        other => panic!("{other:?}"),
-    }
-}
-
 #[test]
 fn a_log_request_needs_its_permission_and_a_durable_stream() {
     let mut pair = Pair::new(CoreLimits::default(), true);
@@ -89,38 +80,25 @@ fn a_log_request_needs_its_permission_and_a_durable_stream() {
     for message in requests("s") {
         let writer = matches!(message, Message::Commit(_) | Message::PublishIf(_));
         let (may, may_not) = if writer { (writes, reads) } else { (reads, writes) };
-        assert_eq!(refusal(&mut pair, may_not, &message), ErrorCode::Forbidden, "{message:?}");
-        assert_eq!(
-            refusal(&mut pair, may, &message),
-            ErrorCode::InvalidRequest,
-            "it is in memory: {message:?}"
-        );
+        assert_eq!(pair.refusal(may_not, &message).0, ErrorCode::Forbidden, "{message:?}");
+        assert_eq!(pair.refusal(may, &message).0, ErrorCode::InvalidRequest, "it is in memory: {message:?}");
     }
     for message in requests("nowhere") {
-        assert_eq!(refusal(&mut pair, both, &message), ErrorCode::NotFound, "{message:?}");
+        assert_eq!(pair.refusal(both, &message).0, ErrorCode::NotFound, "{message:?}");
     }
-}
-
-/// Makes stream `s` durable, without opening any log for it.
-fn durable(pair: &mut Pair) {
-    let mut routes = Pair::streams().to_vec();
-    let owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
-    routes[0] = Arc::new(StreamRoute { log: Some(Default::default()), owners, ..(*routes[0]).clone() });
-    let routes = Arc::new(Routes::new(2, routes, [Arc::from(TENANT)]));
-    pair.core.handle_admin(pair.now, ToCore::Routes(routes));
 }
 
 #[test]
 fn invalid_requests_are_refused_and_a_missing_log_is_reported_in_time() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.publisher();
-    durable(&mut pair);
+    pair.without_log(Resource::Stream);
     let [commit, _, publish_if, read, _] = requests("s");
     let Message::Commit(commit) = commit else { panic!() };
     let half = Message::Commit(Commit { producer_id: Some(ProducerId(1)), ..commit.clone() });
-    assert_eq!(refusal(&mut pair, stream, &half), ErrorCode::InvalidRequest);
+    assert_eq!(pair.refusal(stream, &half).0, ErrorCode::InvalidRequest);
     let elsewhere = Message::Commit(Commit { shard: Some(ShardIndex(1)), ..commit.clone() });
-    assert_eq!(refusal(&mut pair, stream, &elsewhere), ErrorCode::InvalidRequest, "there is one shard");
+    assert_eq!(pair.refusal(stream, &elsewhere).0, ErrorCode::InvalidRequest, "there is one shard");
     let large = Message::Commit(Commit { event: Bytes::from(vec![0; 11 << 20]), ..commit });
     let mut frame = BytesMut::new();
     large.encode_frame(&mut frame);
@@ -135,13 +113,11 @@ fn invalid_requests_are_refused_and_a_missing_log_is_reported_in_time() {
     let Message::PublishIf(publish_if) = publish_if else { panic!() };
     let payloads = Records::from_payloads([] as [&[u8]; 0]);
     let empty = Message::PublishIf(PublishIf { payloads, ..publish_if });
-    assert_eq!(refusal(&mut pair, stream, &empty), ErrorCode::InvalidRequest);
+    assert_eq!(pair.refusal(stream, &empty).0, ErrorCode::InvalidRequest);
     pair.send(stream, &read);
     assert!(pair.next(stream).is_none(), "its log may come");
     pair.run(MS * 2_500);
-    let response = pair.next(stream).expect("an answer");
-    let Ok(Message::Error(error)) = Message::decode(&response.payload) else { panic!("{response:?}") };
-    assert_eq!(error.code, Some(ErrorCode::ShardUnavailable));
+    assert_eq!(pair.error(stream).0, ErrorCode::ShardUnavailable);
     assert!(pair.core.held(false).iter().all(|(_, held)| *held == 0), "{:?}", pair.core.held(false));
 }
 
@@ -164,8 +140,8 @@ fn a_shard_is_shown_to_whoever_manages_it() {
     assert!(pair.next(publisher).is_some());
     let managed = pair.authed(&token("m", &["stream.manage", "cache.manage"]));
     for (kind, tail) in [(ShardKind::Stream, Some(Offset(1))), (ShardKind::Cache, None)] {
-        assert_eq!(refusal(&mut pair, publisher, &inspect(kind, 0)), ErrorCode::Forbidden);
-        assert_eq!(refusal(&mut pair, managed, &inspect(kind, 7)), ErrorCode::InvalidRequest);
+        assert_eq!(pair.refusal(publisher, &inspect(kind, 0)).0, ErrorCode::Forbidden);
+        assert_eq!(pair.refusal(managed, &inspect(kind, 7)).0, ErrorCode::InvalidRequest);
         pair.send(managed, &inspect(kind, 0));
         let response = pair.next(managed).expect("an answer");
         let Ok(Message::ShardInspectInfo(info)) = Message::decode(&response.payload) else {
@@ -192,16 +168,7 @@ fn subscriptions_are_listed_page_by_page_to_whoever_manages_their_stream() {
     let reader = pair.publisher();
     let shards = [0, 1, 0];
     for shard in shards {
-        let subscribe = Message::Subscribe(Subscribe {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            stream: "s".into(),
-            subscription_id: None,
-            queue_capacity: None,
-            start: None,
-            shard: Some(ShardIndex(shard)),
-        });
-        pair.send(reader, &subscribe);
+        pair.send(reader, &messages::subscribe(None, Some(shard)));
         let response = pair.next(reader).expect("an answer");
         assert!(matches!(Message::decode(&response.payload), Ok(Message::Subscribed(_))), "{response:?}");
     }

@@ -22,15 +22,11 @@ impl Pair {
     }
 
     fn negotiate(&mut self, token: &str, flags: Flags, features: Features) -> StreamId {
-        let (stream, Message::Auth(auth)) = (self.open(), auth(token)) else { unreachable!() };
+        let Message::Auth(auth) = auth(token) else { unreachable!() };
         let client_features_hi = Some((features | Features::POSITIONS).hi);
         let client_flags = Some(Flags(0x1fff) | flags);
-        self.send(
-            stream,
-            &Message::Auth(Auth { client_flags, client_features_hi, private_version: Some(1), ..auth }),
-        );
-        self.next(stream).unwrap();
-        stream
+        let auth = Auth { client_flags, client_features_hi, private_version: Some(1), ..auth };
+        self.handshake(&Message::Auth(auth)).0
     }
 
     /// Subscribes to shard 0 from its start, and returns the event stream after its hello.

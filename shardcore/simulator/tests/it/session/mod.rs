@@ -10,6 +10,7 @@ mod forwards;
 mod key_ops;
 mod leases;
 mod logs;
+mod messages;
 mod metadata;
 mod watches;
 
@@ -27,11 +28,11 @@ use felix_runtime::quic::{
 };
 use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::client::{
-    AckMode, AckOutcome, Auth, Message, PublishAck, PublishHead, PublishWidth, encode_publish,
+    AckMode, AckOutcome, Auth, AuthOk, Message, PublishAck, PublishHead, PublishWidth, encode_publish,
 };
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
-use felix_wire::frame::{Frame, FrameHeader, FrameReader};
+use felix_wire::frame::{Frame, FrameHeader, FrameReader, HEADER_LEN};
 use felix_wire::id::{CoreId, Generation, Incarnation, RequestId};
 use felix_wire::routing::KeyMapping;
 
@@ -158,6 +159,16 @@ impl Pair {
         [Arc::new(route), Arc::new(cache)]
     }
 
+    /// Makes the stream or the cache durable, with one shard that has no log, so its requests wait until they time out.
+    fn without_log(&mut self, resource: Resource) {
+        let mut routes = Pair::streams();
+        let route = Arc::make_mut(routes.iter_mut().find(|route| route.resource == resource).unwrap());
+        route.log = Some(Default::default());
+        route.owners = vec![Owner::Here { core: CoreId(0), generation: Generation(2) }];
+        let routes = Arc::new(Routes::new(2, routes, [Arc::from(TENANT)]));
+        self.core.handle_admin(self.now, ToCore::Routes(routes));
+    }
+
     /// Lets time pass.
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
@@ -265,13 +276,18 @@ impl Pair {
         self.write(stream, &out);
     }
 
+    /// Opens a stream with this `auth`, which must succeed.
+    fn handshake(&mut self, auth: &Message<'_>) -> (StreamId, AuthOk) {
+        let stream = self.open();
+        self.send(stream, auth);
+        let reply = self.next(stream).expect("a response to auth");
+        let Ok(Message::AuthOk(ok)) = Message::decode(&reply.payload) else { panic!("{reply:?}") };
+        (stream, ok)
+    }
+
     /// A stream that has authenticated with the token.
     fn authed(&mut self, token: &str) -> StreamId {
-        let stream = self.open();
-        self.send(stream, &auth(token));
-        let reply = self.next(stream).expect("an answer to auth");
-        assert!(matches!(Message::decode(&reply.payload), Ok(Message::AuthOk(_))), "{reply:?}");
-        stream
+        self.handshake(&auth(token)).0
     }
 
     fn publisher(&mut self) -> StreamId {
@@ -288,6 +304,16 @@ impl Pair {
         let frame = self.next(stream).expect("an error");
         match Message::decode(&frame.payload).unwrap() {
             Message::Error(error) => (error.code.unwrap(), error.retry.unwrap()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Sends a request that must be refused, and returns the error's code and message.
+    fn refusal(&mut self, stream: StreamId, request: &Message<'_>) -> (ErrorCode, String) {
+        self.send(stream, request);
+        let frame = self.next(stream).expect("a response");
+        match Message::decode(&frame.payload).expect("a message") {
+            Message::Error(error) => (error.code.expect("a code"), error.message.into_owned()),
             other => panic!("{other:?}"),
         }
     }
@@ -341,6 +367,18 @@ fn publish(request: u64, key: Option<&[u8]>, len: usize) -> BytesMut {
 fn cut_in_two(frames: Vec<BytesMut>, at: usize) -> Vec<Bytes> {
     let halves = |mut frame: BytesMut| [frame.split_to(at).freeze(), frame.freeze()];
     frames.into_iter().flat_map(halves).collect()
+}
+
+/// The frame with its payload cut short, or else with one byte of the payload changed. `at` selects the place.
+fn broken(mut whole: BytesMut, at: usize, cut: bool) -> BytesMut {
+    if cut {
+        let payload = whole.split_off(HEADER_LEN);
+        let flags = u16::from_be_bytes([whole[6], whole[7]]);
+        return frame(flags, &payload[..payload.len().saturating_sub(1 + at)]);
+    }
+    let place = HEADER_LEN + at % (whole.len() - HEADER_LEN);
+    whole[place] ^= 0x11;
+    whole
 }
 
 fn frame(flags: u16, payload: &[u8]) -> BytesMut {
@@ -616,26 +654,16 @@ fn a_subscription_ends_five_seconds_after_its_token_expires() {
 fn a_keyed_publish_routed_by_another_width_is_refused_until_the_declaration_is_right() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.publisher();
-    let declare = |shards, routing| {
-        let width = PublishWidth {
-            tenant_id: TENANT.into(),
-            namespace: NAMESPACE.into(),
-            stream: "s".into(),
-            shards,
-            routing,
-        };
-        Message::PublishWidth(width)
-    };
     for (request, shards, routing, code) in [
         (1, 3, KeyMapping::JumpHash, Some(ErrorCode::StaleWidth)),
         (2, 2, KeyMapping::Modulo, Some(ErrorCode::StaleWidth)),
         (3, 2, KeyMapping::JumpHash, None),
     ] {
-        pair.send(stream, &declare(shards, routing));
+        pair.send(stream, &messages::publish_width(shards, routing));
         pair.write(stream, &publish(request, Some(b"k"), 10));
         assert_eq!(pair.ack(stream), (request, code));
     }
-    pair.send(stream, &declare(9, KeyMapping::Modulo));
+    pair.send(stream, &messages::publish_width(9, KeyMapping::Modulo));
     pair.write(stream, &publish(4, None, 10));
     assert_eq!(pair.ack(stream), (4, None), "without a key there is nothing to route");
 }

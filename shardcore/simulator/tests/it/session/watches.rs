@@ -1,6 +1,6 @@
 //! Watches of a cache in memory, as a client that writes raw frames sees them.
 
-use felix_wire::client::{CacheDelete, CacheWatch, CursorErrorReason, ShardMoved};
+use felix_wire::client::{CacheWatch, CursorErrorReason, ShardMoved};
 use felix_wire::id::{Offset, ShardIndex};
 
 use super::caches::{encoded, put};
@@ -121,14 +121,7 @@ fn a_watch_of_a_key_or_prefix_is_answered_and_its_events_come_on_a_stream_of_the
     for (request, (key, value)) in [(&one, "x"), (&two, "y"), (&elsewhere, "z")].into_iter().enumerate() {
         pair.write(writer, &put(request as u64, key, value.as_bytes()));
     }
-    let delete = Message::CacheDelete(CacheDelete {
-        tenant_id: TENANT.into(),
-        namespace: NAMESPACE.into(),
-        cache: "s".into(),
-        key: one.clone().into(),
-        request_id: Some(RequestId(9)),
-    });
-    pair.send(writer, &delete);
+    pair.send(writer, &messages::delete(9, &one));
     assert_eq!(pair.events(of_key.unwrap()), [format!("{one}=x@1"), format!("{one}=-@3")]);
     let all = [format!("{one}=x@1"), format!("{two}=y@2"), format!("{one}=-@3")];
     assert_eq!(pair.events(of_prefix.unwrap()), all);
@@ -337,7 +330,7 @@ fn a_deleted_cache_ends_its_watches_with_an_error_and_one_that_moves_with_where_
 fn a_watch_of_a_shard_that_is_not_served_in_time_is_refused() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let stream = pair.authed(&rights());
-    super::caches::without_log(&mut pair);
+    pair.without_log(Resource::Cache);
     pair.send(stream, &Message::CacheWatch(watch_of(Some("k"), None)));
     pair.run(MS * 1_000);
     assert!(pair.next(stream).is_none(), "it may be served soon");
