@@ -22,9 +22,14 @@ fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().and_then(|text| text.parse().ok())
 }
 
+/// Whether this is `make test-long`.
+fn is_long() -> bool {
+    number("FELIX_TEST_LONG") == Some(1)
+}
+
 /// How many seeds to run: as many as `variable` says, else `full` in `make test-long` and a sample of those otherwise.
 fn seeds(variable: &str, full: u64) -> u64 {
-    number(variable).unwrap_or(if number("FELIX_TEST_LONG") == Some(1) { full } else { full * 2 / 5 })
+    number(variable).unwrap_or(if is_long() { full } else { full * 2 / 5 })
 }
 
 fn fail(failure: &Failure, kind: &str) -> ! {
@@ -34,9 +39,14 @@ fn fail(failure: &Failure, kind: &str) -> ! {
     panic!("{failure}; replay it with felix-sim --replay {}{kind}", failure.seed);
 }
 
+/// Checks a seed, which must pass.
+fn checked(seed: u64, kind: Kind) -> Report {
+    check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag()))
+}
+
 /// Runs the first `count` seeds and the `rare` ones, and checks that each kind of event occurred in some seed.
 fn run_seeds(count: u64, kind: Kind, rare: &[u64]) {
-    let events = |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).met;
+    let events = |seed| checked(seed, kind).met;
     let mut met = std::collections::BTreeMap::new();
     for (event, times) in
         (0..count).chain(rare.iter().copied().filter(|seed| *seed >= count)).flat_map(events)
@@ -73,12 +83,10 @@ const NOT_IN_REQUEST_PLANS: [&str; 4] =
 
 #[test]
 fn irregular_workloads_keep_every_guarantee() {
-    let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
+    let seeds = if is_long() { 60 } else { 5 };
     for kind in [Kind::Memory, Kind::Durable, Kind::Requests] {
         for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
-            if let Err(failure) = check(seed, kind) {
-                fail(&failure, kind.flag());
-            }
+            checked(seed, kind);
         }
     }
 }
@@ -210,9 +218,7 @@ fn one_stalled_shard_does_not_hold_up_the_other_streams_of_its_connection() {
         let client = &world.scenarios[0].clients[0];
         assert_ne!(client.publishers[0].open().0, 0, "the shard that nobody reads is not stalled");
         assert_eq!(client.publishers[1].open(), (0, 0), "acked {acked}: the other shard's stream waits");
-        if let Err(failure) = world.run() {
-            fail(&failure, "");
-        }
+        world.run().unwrap_or_else(|failure| fail(&failure, ""));
     }
 }
 
@@ -229,9 +235,7 @@ fn a_stream_whose_publishes_are_parked_is_read_on_for_other_shards() {
         reader.records
     };
     assert!(records(1) > 80 && records(0) == 0, "{} and {}", records(1), records(0));
-    if let Err(failure) = world.run() {
-        fail(&failure, "");
-    }
+    world.run().unwrap_or_else(|failure| fail(&failure, ""));
 }
 
 /// Six held streams, each with the most unread data that a stream may have, would fill the connection's window one and
@@ -251,9 +255,7 @@ fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
         assert_ne!(stalled.open().0, 0, "the shard that nobody reads is not stalled");
     }
     assert_eq!(client.publishers[6].open(), (0, 0), "the other shard's stream waits");
-    if let Err(failure) = world.run() {
-        fail(&failure, "");
-    }
+    world.run().unwrap_or_else(|failure| fail(&failure, ""));
 }
 
 #[test]
@@ -364,11 +366,11 @@ mod slow {
 
     #[test]
     fn moves_between_cores_keep_every_guarantee() {
-        let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
+        let seeds = if is_long() { 300 } else { 8 };
         for kind in [Kind::Memory, Kind::Durable, Kind::Requests, Kind::Cluster] {
             let mut moves = 0;
             for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
-                moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
+                moves += checked(seed, kind).core_moves;
             }
             assert!(moves > seeds, "only {moves} shards moved in {kind:?}");
         }
@@ -376,15 +378,10 @@ mod slow {
 
     #[test]
     fn moves_between_volumes_and_faults_of_one_volume_keep_every_guarantee() {
-        let count = number("FELIX_SIM_VOLUME_SEEDS").unwrap_or(if number("FELIX_TEST_LONG") == Some(1) {
-            300
-        } else {
-            12
-        });
+        let count = number("FELIX_SIM_VOLUME_SEEDS").unwrap_or(if is_long() { 300 } else { 12 });
         let seeds = || volumes::FIRST_SEED..volumes::FIRST_SEED + count;
         for kind in [Kind::Durable, Kind::Requests, Kind::Cluster] {
-            let moves =
-                |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).volume_moves;
+            let moves = |seed| checked(seed, kind).volume_moves;
             let moves: u64 = seeds().map(moves).sum();
             assert!(moves > count, "only {moves} logs moved in {kind:?}");
         }
@@ -393,10 +390,9 @@ mod slow {
 
     #[test]
     fn a_stream_that_gains_shards_keeps_each_key_in_order() {
-        let count = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 12 };
+        let count = if is_long() { 300 } else { 12 };
         for kind in [Kind::Durable, Kind::Cluster] {
-            let steps =
-                |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).growth_steps;
+            let steps = |seed| checked(seed, kind).growth_steps;
             let steps: u64 = (growth::FIRST_SEED..).take(count).map(steps).sum();
             assert!(steps > count as u64, "only {steps} increases in {kind:?}");
         }
@@ -407,9 +403,7 @@ mod slow {
         for kind in [Kind::Requests, Kind::Cluster] {
             // Only the odd seeds of a cluster make requests.
             for seed in repeats::SEEDS.skip(1).step_by(2).take(seeds("FELIX_SIM_REPEAT_SEEDS", 15) as usize) {
-                if let Err(failure) = check(seed, kind) {
-                    fail(&failure, kind.flag());
-                }
+                checked(seed, kind);
             }
         }
     }
