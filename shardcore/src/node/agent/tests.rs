@@ -7,10 +7,19 @@ mod keys;
 mod replicas;
 mod routes;
 
+use std::time::Duration;
+
 use felix_control::{
-    Assignment, AssignmentKey, AssignmentState, Changes, Consistency, Delivery, ResourceKind, Retention,
-    Snapshot, Stream, StreamKind, Tenant,
+    Assignment, AssignmentChange, AssignmentKey, AssignmentOp, AssignmentState, Changes, Consistency,
+    Delivery, ResourceKind, Retention, Snapshot, Stream, StreamKind, Tenant,
 };
+use felix_datapath::admin_messages::RecoveredVolume;
+use felix_logstore::id::Run;
+use felix_runtime::Tick;
+
+fn at(ms: u64) -> Tick {
+    Tick::ZERO + Duration::from_millis(ms)
+}
 
 fn tenant(id: &str) -> Tenant {
     Tenant { tenant_id: id.to_owned(), display_name: String::new() }
@@ -69,6 +78,25 @@ fn assignment(stream: &str, shard: u32, leader: &str, generation: u64, incarnati
         quorum: None,
         routing: None,
         incarnation,
+    }
+}
+
+/// The entry of the feed that writes `assignment`.
+fn written(seq: u64, op: AssignmentOp, assignment: Assignment) -> AssignmentChange {
+    let (key, generation, incarnation) =
+        (assignment.key.clone(), assignment.generation, assignment.incarnation);
+    AssignmentChange { seq, op, key, generation, incarnation, assignment: Some(assignment) }
+}
+
+fn empty_volume() -> RecoveredVolume {
+    RecoveredVolume {
+        run: Run(1),
+        boot: [0; 16],
+        logs: Vec::new(),
+        refused: Vec::new(),
+        torn: 0,
+        moving: Vec::new(),
+        moved_away: Vec::new(),
     }
 }
 

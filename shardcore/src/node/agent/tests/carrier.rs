@@ -65,14 +65,7 @@ impl MockControlPlane {
     }
 
     fn assign(&mut self, assignment: Assignment) {
-        self.changes.push(AssignmentChange {
-            seq: 1 + self.changes.len() as u64,
-            op: AssignmentOp::Assigned,
-            key: assignment.key.clone(),
-            generation: assignment.generation,
-            incarnation: assignment.incarnation,
-            assignment: Some(assignment.clone()),
-        });
+        self.changes.push(written(1 + self.changes.len() as u64, AssignmentOp::Assigned, assignment.clone()));
         self.assignments.push(assignment);
     }
 }
@@ -225,16 +218,7 @@ impl TestAgent {
                     match message {
                         ToCore::Routes(routes) => self.routes = Some(routes),
                         ToCore::Keys(keys) => self.keys = Some(keys),
-                        ToCore::Tls(_)
-                        | ToCore::Allowances(_)
-                        | ToCore::Volumes(_)
-                        | ToCore::Logs(_)
-                        | ToCore::Drain
-                        | ToCore::Topic { .. }
-                        | ToCore::Login { .. }
-                        | ToCore::Measure
-                        | ToCore::PeerTls(_)
-                        | ToCore::Stop => {}
+                        _ => {}
                     }
                 }
                 if wanted(self) {

@@ -1,16 +1,12 @@
 use std::time::Duration;
 
-use felix_control::{AssignmentChange, AssignmentOp, NodePage};
+use felix_control::{AssignmentOp, NodePage};
 use felix_runtime::Tick;
 
 use super::*;
 use crate::node::agent::catalog::{Catalog, FeedReply, Fetch, Kind, LONG_POLL, Reply};
 
 const SYNC: Duration = Duration::from_secs(2);
-
-fn at(ms: u64) -> Tick {
-    Tick::ZERO + Duration::from_millis(ms)
-}
 
 fn empty_snapshot(kind: Kind) -> Reply {
     match kind {
@@ -21,6 +17,19 @@ fn empty_snapshot(kind: Kind) -> Reply {
         Kind::Assignments => Reply::Assignments(FeedReply::Snapshot(snapshot(vec![], 1))),
         Kind::Nodes => Reply::Nodes(Default::default()),
     }
+}
+
+fn no_changes(kind: Kind, since: u64, next_seq: u64) -> Reply {
+    match kind {
+        Kind::Tenants => Reply::Tenants(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
+        Kind::Streams => Reply::Streams(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
+        _ => Reply::Caches(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
+    }
+}
+
+/// The first change of the assignments after their empty snapshot.
+fn first_change(op: AssignmentOp, assignment: Assignment) -> Reply {
+    Reply::Assignments(FeedReply::Changes { since: 1, changes: changes(vec![written(1, op, assignment)], 2) })
 }
 
 fn due(catalog: &mut Catalog, now: Tick) -> Vec<Fetch> {
@@ -82,16 +91,7 @@ fn after_the_first_read_each_kind_is_fetched_per_interval_and_assignments_long_p
 fn a_new_assignment_makes_the_catalog_be_read_at_once() {
     let mut catalog = synced();
     assert_eq!(due(&mut catalog, at(250)).len(), 1);
-    let change = AssignmentChange {
-        seq: 1,
-        op: AssignmentOp::Assigned,
-        key: assignment_key("s", 0),
-        assignment: Some(assignment("s", 0, "me", 1, 1)),
-        generation: 1,
-        incarnation: 1,
-    };
-    let reply = FeedReply::Changes { since: 1, changes: changes(vec![change], 2) };
-    catalog.handle_reply(Reply::Assignments(reply), at(300));
+    catalog.handle_reply(first_change(AssignmentOp::Assigned, assignment("s", 0, "me", 1, 1)), at(300));
     let fetches: Vec<Kind> = due(&mut catalog, at(300)).iter().map(Fetch::kind).collect();
     assert_eq!(
         fetches,
@@ -103,62 +103,26 @@ fn a_new_assignment_makes_the_catalog_be_read_at_once() {
 fn a_reply_that_was_in_flight_when_an_assignment_came_is_not_trusted_to_be_new() {
     let mut catalog = synced();
     assert_eq!(due(&mut catalog, at(2_000)).len(), 6);
-    let change = AssignmentChange {
-        seq: 1,
-        op: AssignmentOp::Assigned,
-        key: assignment_key("s", 0),
-        assignment: Some(assignment("s", 0, "me", 1, 1)),
-        generation: 1,
-        incarnation: 1,
-    };
-    let reply = FeedReply::Changes { since: 1, changes: changes(vec![change], 2) };
-    catalog.handle_reply(Reply::Assignments(reply), at(2_001));
-    let old = FeedReply::Changes { since: 1, changes: changes(vec![], 1) };
-    catalog.handle_reply(Reply::Streams(old), at(2_002));
+    catalog.handle_reply(first_change(AssignmentOp::Assigned, assignment("s", 0, "me", 1, 1)), at(2_001));
+    catalog.handle_reply(no_changes(Kind::Streams, 1, 1), at(2_002));
     let fetches: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
     assert_eq!(fetches, [Kind::Streams, Kind::Assignments]);
 }
 
 #[test]
 fn changed_assignments_count_once_the_streams_were_read_after_them_or_could_not_be() {
-    for reply in [None, Some(changes(vec![], 1))] {
+    for reply in [Reply::Failed(Kind::Streams), no_changes(Kind::Streams, 1, 1)] {
         let mut catalog = synced();
         catalog.take_changed();
         assert_eq!(due(&mut catalog, at(2_000)).len(), 6);
-        let gone = AssignmentChange {
-            seq: 1,
-            op: AssignmentOp::Assigned,
-            key: assignment_key("s", 0),
-            assignment: Some(assignment("s", 0, "me", 1, 1)),
-            generation: 1,
-            incarnation: 1,
-        };
-        let change = FeedReply::Changes { since: 1, changes: changes(vec![gone], 2) };
-        catalog.handle_reply(Reply::Assignments(change), at(2_001));
-        let old = FeedReply::Changes { since: 1, changes: changes(vec![], 1) };
-        catalog.handle_reply(Reply::Streams(old), at(2_002));
+        catalog.handle_reply(first_change(AssignmentOp::Assigned, assignment("s", 0, "me", 1, 1)), at(2_001));
+        catalog.handle_reply(no_changes(Kind::Streams, 1, 1), at(2_002));
         assert!(!catalog.take_changed(), "that answer may be from before");
         assert!(due(&mut catalog, at(2_002)).iter().any(|fetch| fetch.kind() == Kind::Streams));
-        catalog.handle_reply(
-            Reply::Tenants(FeedReply::Changes { since: 1, changes: changes(vec![], 1) }),
-            at(2_003),
-        );
+        catalog.handle_reply(no_changes(Kind::Tenants, 1, 1), at(2_003));
         assert!(!catalog.take_changed());
-        catalog.handle_reply(
-            match reply {
-                Some(changes) => Reply::Streams(FeedReply::Changes { since: 1, changes }),
-                None => Reply::Failed(Kind::Streams),
-            },
-            at(2_004),
-        );
+        catalog.handle_reply(reply, at(2_004));
         assert!(catalog.take_changed());
-    }
-}
-
-fn no_changes(kind: Kind, since: u64, next_seq: u64) -> Reply {
-    match kind {
-        Kind::Streams => Reply::Streams(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
-        _ => Reply::Caches(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
     }
 }
 
@@ -222,18 +186,8 @@ fn new_terms_and_restarted_brokers_wait_for_no_other_request_or_timer() {
     let mut catalog = synced();
     catalog.take_changed();
     due(&mut catalog, at(2_000));
-    let change = AssignmentChange {
-        seq: 1,
-        op: AssignmentOp::Updated,
-        key: assignment_key("s", 0),
-        assignment: Some(Assignment { quorum: Some(Default::default()), ..assignment("s", 0, "me", 2, 1) }),
-        generation: 2,
-        incarnation: 1,
-    };
-    catalog.handle_reply(
-        Reply::Assignments(FeedReply::Changes { since: 1, changes: changes(vec![change], 2) }),
-        at(2_001),
-    );
+    let new_term = Assignment { quorum: Some(Default::default()), ..assignment("s", 0, "me", 2, 1) };
+    catalog.handle_reply(first_change(AssignmentOp::Updated, new_term), at(2_001));
     assert!(catalog.take_changed());
     // First a change, then a long poll that timed out.
     for now in [at(2_002), at(22_002)] {

@@ -84,14 +84,7 @@ fn a_reset_control_plane_is_followed_and_cleans_up_once_it_has_passed_the_old_se
 }
 
 fn put(seq: u64, generation: u64) -> AssignmentChange {
-    AssignmentChange {
-        seq,
-        op: AssignmentOp::Updated,
-        key: assignment_key("s", 0),
-        assignment: Some(assignment("s", 0, &format!("node-{generation}"), generation, 1)),
-        generation,
-        incarnation: 1,
-    }
+    written(seq, AssignmentOp::Updated, assignment("s", 0, &format!("node-{generation}"), generation, 1))
 }
 
 fn taken_away(seq: u64, generation: u64) -> AssignmentChange {

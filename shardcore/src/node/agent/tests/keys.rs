@@ -1,21 +1,22 @@
 use std::sync::Arc;
-use std::time::Duration;
 
 use felix_control::{Jwk, Jwks};
-use felix_runtime::Tick;
 
-use super::Rng;
+use super::{Rng, at};
 use crate::node::agent::keys::{FETCHES_MAX, KeyCache, Request};
 
 /// Any 32 bytes in base64url are taken as a key here; nothing is verified.
 const X: &str = "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo";
 
-fn at(ms: u64) -> Tick {
-    Tick::ZERO + Duration::from_millis(ms)
-}
-
 fn jwks(kids: &[&str]) -> Jwks {
     Jwks { keys: kids.iter().map(|kid| Jwk::ed25519((*kid).to_owned(), X.to_owned())).collect() }
+}
+
+/// Requests an unknown key at `ms`, and completes the fetch at once with `outcome`.
+fn fetch(cache: &mut KeyCache, tenant: &Arc<str>, kid: &str, outcome: Option<&Jwks>, ms: u64) {
+    cache.request(tenant, kid, true, at(ms));
+    cache.next_fetch(at(ms));
+    cache.fetched(tenant, outcome, at(ms));
 }
 
 fn kids(cache: &mut KeyCache, tenant: &str) -> Option<Vec<String>> {
@@ -47,12 +48,8 @@ fn many_tokens_with_an_unknown_key_cost_one_question_in_five_seconds() {
 fn a_failed_question_is_remembered_and_keeps_the_keys() {
     let tenant: Arc<str> = "t".into();
     let mut cache = KeyCache::default();
-    cache.request(&tenant, "k", true, at(0));
-    cache.next_fetch(at(0));
-    cache.fetched(&tenant, Some(&jwks(&["k"])), at(0));
-    cache.request(&tenant, "new", true, at(6_000));
-    cache.next_fetch(at(6_000));
-    cache.fetched(&tenant, None, at(6_000));
+    fetch(&mut cache, &tenant, "k", Some(&jwks(&["k"])), 0);
+    fetch(&mut cache, &tenant, "new", None, 6_000);
     assert_eq!(kids(&mut cache, "t"), Some(vec!["k".to_owned()]));
     assert_eq!(cache.request(&tenant, "new", true, at(7_000)), Request::Reply);
     assert_eq!(cache.request(&tenant, "new", true, at(11_000)), Request::Wait);
@@ -81,9 +78,7 @@ fn key_sets_are_read_again_after_an_hour_and_a_failure_then_keeps_them() {
     let tenant: Arc<str> = "t".into();
     let hour = 3_600_000;
     let mut cache = KeyCache::default();
-    cache.request(&tenant, "k", true, at(0));
-    cache.next_fetch(at(0));
-    cache.fetched(&tenant, Some(&jwks(&["k"])), at(0));
+    fetch(&mut cache, &tenant, "k", Some(&jwks(&["k"])), 0);
     assert_eq!((cache.next_due(), cache.next_fetch(at(hour - 1))), (Some(at(hour)), None));
     assert!(cache.next_fetch(at(hour)).is_some());
     cache.fetched(&tenant, None, at(hour));
@@ -104,9 +99,7 @@ fn only_ed25519_signing_keys_are_taken() {
     set.keys[4].use_ = "enc".to_owned();
     set.keys[5].x = "not base64!".to_owned();
     let mut cache = KeyCache::default();
-    cache.request(&tenant, "k", true, at(0));
-    cache.next_fetch(at(0));
-    cache.fetched(&tenant, Some(&set), at(0));
+    fetch(&mut cache, &tenant, "k", Some(&set), 0);
     assert_eq!(kids(&mut cache, "t"), Some(vec!["good".to_owned()]));
 }
 
@@ -115,9 +108,7 @@ fn tenants_that_were_deleted_are_forgotten() {
     let mut cache = KeyCache::default();
     for name in ["keep", "drop"] {
         let tenant: Arc<str> = name.into();
-        cache.request(&tenant, "k", true, at(0));
-        cache.next_fetch(at(0));
-        cache.fetched(&tenant, Some(&jwks(&["k"])), at(0));
+        fetch(&mut cache, &tenant, "k", Some(&jwks(&["k"])), 0);
     }
     cache.take_changed();
     cache.retain(|tenant| tenant == "keep");

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use felix_control::{NodePage, Quorum, RandomId, ReportAck, Voter};
 use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
-use felix_datapath::admin_messages::{LogOrder, Owner, RecoveredVolume, Routes};
+use felix_datapath::admin_messages::{LogOrder, Owner, Routes};
 use felix_datapath::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
-use felix_logstore::id::Run;
 use felix_replica::ReplicaId;
 use felix_runtime::Tick;
 use felix_wire::id::{CoreId, Generation, Offset};
@@ -30,16 +29,7 @@ impl CarriesOrders for Orders {
 fn router() -> TestRouter {
     let mut router = TestRouter::new(3);
     router.logs = LogRegistry::for_volumes(vec!["/a".into(), "/b".into()]);
-    let empty = || RecoveredVolume {
-        run: Run(1),
-        boot: [0; 16],
-        logs: Vec::new(),
-        refused: Vec::new(),
-        torn: 0,
-        moving: Vec::new(),
-        moved_away: Vec::new(),
-    };
-    router.logs.recovered(vec![empty(), empty()], 3, || 7);
+    router.logs.recovered(vec![empty_volume(), empty_volume()], 3, || 7);
     let nodes = NodePage { items: vec![node("other", "127.0.0.1:1")], ..NodePage::default() };
     router.catalog.handle_reply(Reply::Nodes(nodes), Tick::ZERO);
     router

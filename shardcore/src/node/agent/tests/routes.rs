@@ -7,7 +7,6 @@ use felix_control::{
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 use felix_datapath::id::LogRole;
-use felix_logstore::id::Run;
 use felix_runtime::Tick;
 use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
@@ -189,15 +188,8 @@ fn a_shard_whose_log_was_refused_says_so_and_what_is_wrong_with_it() {
     router.logs = LogRegistry::for_volumes(vec!["/v".into()]);
     let name = StreamName { tenant: "t".into(), namespace: "n".into(), stream: "d".into() };
     let key = log_key(LogRole::Records, &name, Incarnation(1), ShardIndex(0));
-    let found = RecoveredVolume {
-        run: Run(1),
-        boot: [0; 16],
-        logs: Vec::new(),
-        refused: vec![(key, "the segment is missing".to_owned())],
-        torn: 0,
-        moving: Vec::new(),
-        moved_away: Vec::new(),
-    };
+    let found =
+        RecoveredVolume { refused: vec![(key, "the segment is missing".to_owned())], ..empty_volume() };
     router.logs.recovered(vec![found], 1, || 7);
     let durable = Stream { durable: true, ..stream("d", 2, 1) };
     let assignments = vec![assignment("d", 0, "me", 1, 1), assignment("d", 1, "me", 1, 1)];
