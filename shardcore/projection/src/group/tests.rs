@@ -53,6 +53,13 @@ impl Shard {
         }
     }
 
+    /// Sends a poll of `group`, and leaves its read pending.
+    fn start_poll(&mut self, group: &str, max: u32) -> Result<PollId, GroupRefused> {
+        let poll = self.new_poll(max);
+        let id = poll.id;
+        self.core.poll(group, poll, self.now, &mut self.out).map(|()| id)
+    }
+
     /// Sends a poll and serves its read. `None` if it waits.
     fn poll_with(&mut self, poll: Poll) -> Option<Vec<(u64, u32)>> {
         let id = poll.id;
@@ -420,9 +427,7 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
 #[test]
 fn what_was_read_decides_what_is_handed_out_and_the_rest_is_owed() {
     let mut shard = Shard::new(6, GroupSettings::default());
-    let poll = shard.new_poll(6);
-    let id = poll.id;
-    shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+    let id = shard.start_poll("g", 6).unwrap();
     assert!(matches!(&shard.out[..], [GroupOutput::Fetch(fetch)] if fetch.offsets.len() == 6));
     shard.out.clear();
     assert_eq!(shard.poll(9), [], "they are being read for another");
@@ -533,8 +538,7 @@ fn without_memory_groups_keep_working_slowly_and_no_group_is_added() {
     let held = shard.core.memory_bytes();
     assert!(held > 1_000 * 30, "claims count as the attempts that they may become");
     shard.core.set_full(true);
-    let poll = shard.new_poll(1);
-    assert_eq!(shard.core.poll("new", poll, shard.now, &mut shard.out), Err(GroupRefused::NoRoomForGroups));
+    assert_eq!(shard.start_poll("new", 1), Err(GroupRefused::NoRoomForGroups));
     assert_eq!(shard.poll(1_000), []);
     shard.ack_run(0, 1_000).unwrap();
     assert_eq!(shard.poll(1_000).len(), IN_FLIGHT_WHEN_FULL);
@@ -705,11 +709,9 @@ fn a_group_that_rests_remembers_its_lease_and_one_that_starts_again_does_not() {
 #[test]
 fn bad_requests_are_refused_with_their_reason() {
     let mut shard = Shard::new(3, GroupSettings::default());
-    let none = shard.new_poll(0);
-    assert_eq!(shard.core.poll("g", none, shard.now, &mut shard.out), Err(GroupRefused::NoRecords));
+    assert_eq!(shard.start_poll("g", 0), Err(GroupRefused::NoRecords));
     for name in ["", "a\nb", "\u{7f}", &"x".repeat(256)] {
-        let poll = shard.new_poll(1);
-        assert_eq!(shard.core.poll(name, poll, shard.now, &mut shard.out), Err(GroupRefused::GroupName));
+        assert_eq!(shard.start_poll(name, 1), Err(GroupRefused::GroupName));
         assert_eq!(
             shard.core.ack(name, (Offset(0), 1), shard.now, &mut shard.out),
             Err(GroupRefused::GroupName)
@@ -723,11 +725,9 @@ fn bad_requests_are_refused_with_their_reason() {
     assert_eq!(check_member_name(&"m".repeat(129)), Err(GroupRefused::MemberName));
     assert_eq!(check_member_name(&"m".repeat(128)), Ok(()));
     for number in 0..GROUPS_MAX {
-        let poll = shard.new_poll(1);
-        shard.core.poll(&number.to_string(), poll, shard.now, &mut shard.out).unwrap();
+        shard.start_poll(&number.to_string(), 1).unwrap();
     }
-    let poll = shard.new_poll(1);
-    assert_eq!(shard.core.poll("more", poll, shard.now, &mut shard.out), Err(GroupRefused::TooManyGroups));
+    assert_eq!(shard.start_poll("more", 1), Err(GroupRefused::TooManyGroups));
     let mut shard = Shard::new(0, GroupSettings::default());
     let mut refused = 0;
     for _ in 0..POLLS_MAX + 2 {
@@ -744,8 +744,7 @@ fn groups_that_nobody_uses_keep_what_their_log_says() {
     for (at, _) in shard.poll(3) {
         shard.nack(at, 1, Duration::ZERO).unwrap();
     }
-    let poll = shard.new_poll(1);
-    shard.core.poll("only polled", poll, shard.now, &mut shard.out).unwrap();
+    shard.start_poll("only polled", 1).unwrap();
     shard.out.clear();
     shard.core.cancel(PollId(shard.polls), shard.now, &mut shard.out);
     shard.now += 599 * SECOND;

@@ -61,9 +61,7 @@ fn rejoining_after_a_restart_costs_no_attempt() {
 fn a_gap_is_reported_when_the_next_record_goes_to_a_later_poll() {
     let mut shard = Shard::new(6, GroupSettings::default());
     let mut poll = |taken: &[Offset], gone: &[Offset]| {
-        let poll = shard.new_poll(2);
-        let id = poll.id;
-        shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+        let id = shard.start_poll("g", 2).unwrap();
         // The read takes so long that the poll cannot continue past a gap.
         shard.now += Duration::from_secs(6);
         let handed = shard.core.fetched(id, (taken, gone), shard.now, &mut shard.out).unwrap();
@@ -77,9 +75,7 @@ fn a_gap_is_reported_when_the_next_record_goes_to_a_later_poll() {
 #[test]
 fn a_poll_that_finds_only_a_gap_reads_on() {
     let mut shard = Shard::new(4, GroupSettings::default());
-    let poll = shard.new_poll(2);
-    let (id, now) = (poll.id, shard.now);
-    shard.core.poll("g", poll, now, &mut shard.out).unwrap();
+    let (id, now) = (shard.start_poll("g", 2).unwrap(), shard.now);
     assert!(shard.core.fetched(id, (&[], &[Offset(0), Offset(1)]), now, &mut shard.out).is_none());
     let handed = shard.core.fetched(id, (&[Offset(2), Offset(3)], &[]), now, &mut shard.out).unwrap();
     assert_eq!(handed.iter().map(|record| record.skipped_before).collect::<Vec<_>>(), [2, 0]);

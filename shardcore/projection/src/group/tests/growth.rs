@@ -74,9 +74,7 @@ impl Stream {
     }
 
     fn start_poll(&mut self, index: usize, max: u32) {
-        let shard = &mut self.shards[index];
-        let poll = shard.new_poll(max);
-        shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+        self.shards[index].start_poll("g", max).unwrap();
     }
 
     /// Lets time pass on a shard. Returns the records of each poll that has ended.

@@ -228,8 +228,7 @@ fn keys_stay_in_order_whatever_happens_to_the_reads() {
                 _ if left.is_empty() => break,
                 0 => (shard, claimed) = (shard.restarted(), Vec::new()),
                 1..10 => {
-                    let poll = shard.new_poll(1 + rng.below(8) as u32);
-                    shard.core.poll("g", poll, shard.now, &mut shard.out).unwrap();
+                    shard.start_poll("g", 1 + rng.below(8) as u32).unwrap();
                 }
                 10..20 if !claimed.is_empty() => {
                     let at = claimed.swap_remove(rng.below(claimed.len() as u64) as usize);
