@@ -292,11 +292,7 @@ impl FeedItem for Stream {
     const EQUAL_REPLACES: bool = true;
 
     fn key(&self) -> StreamKey {
-        StreamKey {
-            tenant_id: self.tenant_id.clone(),
-            namespace: self.namespace.clone(),
-            stream: self.stream.clone(),
-        }
+        Stream::key(self)
     }
 
     fn edit(change: StreamChange) -> Edit<Stream> {

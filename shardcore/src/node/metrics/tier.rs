@@ -3,10 +3,12 @@
 use std::fmt;
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
-use prometheus_client::metrics::MetricType;
+use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::sync::watch;
 
+use super::{signed, single};
 use crate::tier::Overview;
 
 #[derive(Debug)]
@@ -35,9 +37,7 @@ impl Collector for TierCollector {
             ("tier_upload_limit", "Uploads that the stores may have in flight.", overview.upload_limit),
             ("tier_cache_bytes", "Memory of the cache of remote objects.", overview.cache_bytes),
         ] {
-            encoder
-                .encode_descriptor(name, help, None, MetricType::Gauge)?
-                .encode_gauge(&super::signed(value))?;
+            single(&mut encoder, name, help, &ConstGauge::new(signed(value)))?;
         }
         for (name, help, value) in [
             ("tier_written_bytes", "Bytes written to object stores.", overview.written_bytes),
@@ -48,9 +48,7 @@ impl Collector for TierCollector {
             ),
             ("tier_errors", "Failed operations on object stores.", overview.errors),
         ] {
-            encoder
-                .encode_descriptor(name, help, None, MetricType::Counter)?
-                .encode_counter::<NoLabelSet, _, u64>(&value, None)?;
+            single(&mut encoder, name, help, &ConstCounter::new(value))?;
         }
         Ok(())
     }
