@@ -122,7 +122,7 @@ pub(crate) fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), Catalog
     if tx.get::<Tenant>(&row::tenant(tenant))?.is_none() {
         return Err(CatalogError::NotFound("the tenant"));
     }
-    for (_, namespace) in tx.list::<Namespace>(&row::namespaces_of(tenant))? {
+    for namespace in tx.list::<Namespace>(&row::namespaces_of(tenant))? {
         delete_namespace(tx, tenant, &namespace.namespace)?;
     }
     if tx.exists(&row::cache(tenant, KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE))? {
@@ -178,10 +178,10 @@ pub(crate) fn create_namespace(
 /// Deletes a namespace with its streams and caches.
 pub(crate) fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
     require_namespace(tx, tenant, namespace)?;
-    for (_, stream) in tx.list::<Stream>(&row::streams_in(tenant, namespace))? {
+    for stream in tx.list::<Stream>(&row::streams_in(tenant, namespace))? {
         delete_stream(tx, tenant, namespace, &stream.stream)?;
     }
-    for (_, cache) in tx.list::<felix_control::Cache>(&row::caches_in(tenant, namespace))? {
+    for cache in tx.list::<felix_control::Cache>(&row::caches_in(tenant, namespace))? {
         delete_cache(tx, tenant, namespace, &cache.cache)?;
     }
     tx.delete(row::namespace(tenant, namespace));
@@ -218,7 +218,8 @@ fn release_shards(
     kind: ResourceKind,
     name: &str,
 ) -> Result<(), CatalogError> {
-    let rows = tx.list::<felix_control::Assignment>(&row::assignments_of(tenant, namespace, kind, name))?;
+    let rows =
+        tx.entries::<felix_control::Assignment>(&row::assignments_of(tenant, namespace, kind, name))?;
     let mut floor = tx.counter(Counter::GenerationFloor)?;
     for (key, assignment) in rows {
         floor = floor.max(assignment.generation);

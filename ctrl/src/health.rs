@@ -49,8 +49,8 @@ pub struct Facts {
 impl Facts {
     /// Reads everything but the orphans, which are not stored.
     pub fn read(tx: &mut Tx<'_>) -> Result<Facts, StoreError> {
-        let streams = tx.list(&row::streams())?.into_iter().map(|(_, stream)| Definition::Stream(stream));
-        let caches = tx.list(&row::caches())?.into_iter().map(|(_, cache)| Definition::Cache(cache));
+        let streams = tx.list(&row::streams())?.into_iter().map(Definition::Stream);
+        let caches = tx.list(&row::caches())?.into_iter().map(Definition::Cache);
         Ok(Facts {
             resources: streams.chain(caches).collect(),
             outdated_brokers: features::outdated_brokers(tx)?,

@@ -23,7 +23,7 @@ pub(crate) fn snapshot(ledger: &Ledger) -> Result<AuthSnapshot, StoreError> {
     let version = *ledger.watch_auth().borrow();
     ledger.view(|tx| {
         let mut tenants = BTreeMap::new();
-        for (key, keys) in tx.list::<SigningKeys>(&row::all_signing_keys())? {
+        for (key, keys) in tx.entries::<SigningKeys>(&row::all_signing_keys())? {
             let tenant = row::last_part(&key);
             tenants.insert(tenant.clone(), of_tenant(tx, &tenant, keys)?);
         }
@@ -47,7 +47,7 @@ pub(crate) async fn lagging(ledger: &Ledger, confirmed: &Confirmed) -> Result<Ve
 
 fn of_tenant(tx: &mut Tx<'_>, tenant: &str, keys: SigningKeys) -> Result<TenantAuth, StoreError> {
     let times = |prefix: Vec<u8>| {
-        let rows = tx.list::<u64>(&prefix)?.into_iter();
+        let rows = tx.entries::<u64>(&prefix)?.into_iter();
         Ok::<_, StoreError>(rows.map(|(key, at)| (row::last_part(&key), at)).collect())
     };
     Ok(TenantAuth {

@@ -219,7 +219,7 @@ pub(crate) fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -
 
 /// Deletes the refresh tokens that came from an identity provider, and voids their tokens.
 pub(crate) fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> Result<(), StoreError> {
-    for (_, credential) in tx.list::<Credential>(&row::credentials(tenant))? {
+    for credential in tx.list::<Credential>(&row::credentials(tenant))? {
         if matches!(&credential.source, Source::Exchange(chain) if chain.issuer == issuer) {
             credential.delete(tx, tenant, now)?;
         }
@@ -236,7 +236,7 @@ pub(crate) fn revoke_permissions(
     now: u64,
 ) -> Result<(), StoreError> {
     let lost = expand_implied(lost);
-    for (_, credential) in tx.list::<Credential>(&row::credentials(tenant))? {
+    for credential in tx.list::<Credential>(&row::credentials(tenant))? {
         if let Source::Exchange(chain) = &credential.source
             && chain.subjects.iter().any(|subject| holders.contains(subject))
             && !chain.filter.apply(&lost).is_empty()
@@ -295,7 +295,7 @@ pub(crate) fn is_revoked(
 /// Deletes expired credentials, and revocations that no valid token predates. A refresh issues tokens for `token_ttl_s`.
 pub(crate) fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreError> {
     for (key, _) in tx
-        .list::<Credential>(&row::all_credentials())?
+        .entries::<Credential>(&row::all_credentials())?
         .into_iter()
         .filter(|(_, credential)| credential.is_expired(now))
     {
@@ -306,7 +306,7 @@ pub(crate) fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), 
         [(row::all_revocations(), TOKEN_TTL_MAX.as_secs()), (row::all_source_revocations(), 86_400)]
     {
         let is_over = |at: u64| at.saturating_add(token_ttl_s.max(kept_s)).saturating_add(3_600) < now;
-        for (key, _) in tx.list::<u64>(&prefix)?.into_iter().filter(|(_, at)| is_over(*at)) {
+        for (key, _) in tx.entries::<u64>(&prefix)?.into_iter().filter(|(_, at)| is_over(*at)) {
             tx.delete(key);
         }
     }

@@ -88,14 +88,14 @@ pub(crate) fn redeem(
 
 /// The places that are reserved for instances which have not started yet, with their rows.
 pub(crate) fn reserved_instances(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
-    let all = tx.list::<Invitation>(&row::invitations())?.into_iter();
+    let all = tx.entries::<Invitation>(&row::invitations())?.into_iter();
     let open = all.filter(|(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at);
     Ok(open.filter_map(|(key, invitation)| Some((key, invitation.reserved_for?))).collect())
 }
 
 /// Where clients reach the cluster. Live brokers come first.
 pub(crate) fn addresses(tx: &mut Tx<'_>) -> Result<Addresses, StoreError> {
-    let mut nodes = Vec::from_iter(tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node));
+    let mut nodes = tx.list::<Node>(&row::nodes())?;
     nodes.retain(|node| node.status.lifecycle != Lifecycle::Left && recovery::has_registered(node));
     nodes.sort_by_key(|node| !node.is_serving());
     Ok(Addresses {
@@ -139,10 +139,10 @@ pub(crate) fn expire(tx: &mut Tx<'_>, now: u64) -> Result<(), StoreError> {
     let end =
         |invitation: Invitation| invitation.expires_at + invitation.tenant.map_or(0, |_| EXPIRED_KEPT_S);
     let invitations = tx
-        .list::<Invitation>(&row::invitations())?
+        .entries::<Invitation>(&row::invitations())?
         .into_iter()
         .map(|(key, invitation)| (key, end(invitation)));
-    for (key, _) in invitations.chain(tx.list::<u64>(&row::evictions())?).filter(|(_, end)| *end <= now) {
+    for (key, _) in invitations.chain(tx.entries::<u64>(&row::evictions())?).filter(|(_, end)| *end <= now) {
         tx.delete(key);
     }
     Ok(())

@@ -19,7 +19,7 @@ pub(crate) fn permission_of(rule: &PolicyRule) -> Result<Permission, PermissionE
 /// The permissions that policies give to a role or principal directly.
 pub(crate) fn policies_of(tx: &Tx<'_>, tenant: &str, subject: &str) -> Result<Vec<Permission>, StoreError> {
     let rules = tx.list::<PolicyRule>(&row::policies_of(tenant, subject))?;
-    let matching = rules.iter().map(|(_, rule)| rule).filter(|rule| rule.subject == subject);
+    let matching = rules.iter().filter(|rule| rule.subject == subject);
     Ok(matching.filter_map(|rule| permission_of(rule).ok()).collect())
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn permissions_of(
     let mut all = Vec::new();
     for subject in subjects {
         all.extend(policies_of(tx, tenant, subject)?);
-        for (_, rule) in tx.list::<GroupingRule>(&row::groupings_of(tenant, subject))? {
+        for rule in tx.list::<GroupingRule>(&row::groupings_of(tenant, subject))? {
             if rule.user == *subject {
                 all.extend(policies_of(tx, tenant, &rule.role)?);
             }

@@ -6,7 +6,6 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use felix_control::{Cache, ClusterRestore, Definitions, NamespaceCreate, Stream, Tenant, TenantDefinition};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::auth::Caller;
 use super::error::ApiError;
@@ -44,9 +43,8 @@ async fn export(State(plane): Plane, caller: Caller, params: Params) -> JsonResu
         plane.ledger.view(|tx| {
             // In this order, whatever is created meanwhile either counts as newer or has its namespace.
             let next_incarnation = tx.counter(Counter::Incarnation)?;
-            let (streams, caches) =
-                (values::<Stream>(tx, &row::streams())?, values::<Cache>(tx, &row::caches())?);
-            let tenants = values(tx, &row::tenants())?.into_iter().map(|tenant| export_tenant(tx, tenant));
+            let (streams, caches) = (tx.list::<Stream>(&row::streams())?, tx.list::<Cache>(&row::caches())?);
+            let tenants = tx.list(&row::tenants())?.into_iter().map(|tenant| export_tenant(tx, tenant));
             let cluster = plane.cluster_settings()?;
             let bridges = &cluster.bridges;
             let is_barred =
@@ -72,24 +70,21 @@ async fn export(State(plane): Plane, caller: Caller, params: Params) -> JsonResu
 
 fn export_tenant(tx: &mut Tx<'_>, tenant: Tenant) -> Result<TenantDefinition, StoreError> {
     let id = &tenant.tenant_id;
-    let credentials = values::<Credential>(tx, &row::credentials(id))?.into_iter();
+    let credentials = tx.list::<Credential>(&row::credentials(id))?.into_iter();
     let keys = credentials.filter(|credential| matches!(credential.source, Source::Key { .. }));
-    let revocations = tx.list(&row::revocations(id))?.into_iter().map(|(key, at)| (row::last_part(&key), at));
+    let revocations =
+        tx.entries(&row::revocations(id))?.into_iter().map(|(key, at)| (row::last_part(&key), at));
     Ok(TenantDefinition {
         since_millis: TenantDeletion::last_of(tx, id)?,
-        namespaces: values(tx, &row::namespaces_of(id))?,
+        namespaces: tx.list(&row::namespaces_of(id))?,
         quota: tx.get(&row::quota(id))?,
-        policies: values(tx, &row::policies(id))?,
-        groupings: values(tx, &row::groupings(id))?,
-        issuers: values(tx, &row::issuers(id))?,
+        policies: tx.list(&row::policies(id))?,
+        groupings: tx.list(&row::groupings(id))?,
+        issuers: tx.list(&row::issuers(id))?,
         service_keys: keys.map(|key| serde_json::json!(key)).collect(),
         revocations: revocations.collect(),
         tenant,
     })
-}
-
-fn values<T: DeserializeOwned>(tx: &Tx<'_>, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
-    Ok(tx.list(prefix)?.into_iter().map(|(_, value)| value).collect())
 }
 
 async fn import(

@@ -217,7 +217,7 @@ async fn rotate(State(plane): Plane, caller: Caller, params: Params) -> JsonResu
     let lost: Vec<String> = lost.map(|member| member.instance.url).collect();
     let written = caller.author.write(&plane, move |tx| {
         let (mut authority, now, mut behind) = (authority(tx)?, clock::wall().as_secs(), lost.clone());
-        for (_, enrolled) in tx.list::<Enrolled>(&row::all_enrolled())? {
+        for enrolled in tx.list::<Enrolled>(&row::all_enrolled())? {
             let has_left = tx
                 .get::<Node>(&row::node(&enrolled.node_id))?
                 .is_some_and(|node| node.status.lifecycle == Lifecycle::Left);

@@ -145,7 +145,7 @@ fn read_oidc_ca(path: &Path) -> Result<String, ApiError> {
 
 /// The layout of the earlier broker of this name, or else of the one that registered last.
 fn layout(tx: &mut Tx<'_>, name: &str) -> Result<Option<MachineLayout>, ApiError> {
-    let nodes = tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node);
+    let nodes = tx.list::<Node>(&row::nodes())?.into_iter();
     let closest = nodes.max_by_key(|node| (node.node_id == name, node.status.registered_at_millis));
     let Some(Node { node_id, spec, .. }) = closest else { return Ok(None) };
     let drives = registry::registered_drives(tx, &node_id)?;

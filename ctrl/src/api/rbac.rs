@@ -107,8 +107,7 @@ async fn remove_policy(
     check_policy(&caller, &tenant, &rule)?;
     let key = row::policy(&tenant, &rule);
     let revoke = move |tx: &mut Tx<'_>, rule: PolicyRule, now| {
-        let assigned =
-            tx.list::<GroupingRule>(&row::groupings(&tenant))?.into_iter().map(|(_, grouping)| grouping);
+        let assigned = tx.list::<GroupingRule>(&row::groupings(&tenant))?.into_iter();
         let users = assigned.filter(|grouping| grouping.role == rule.subject).map(|grouping| grouping.user);
         let holders = users.chain([rule.subject.clone()]).collect();
         revoke_permissions(tx, &tenant, &holders, rbac::permission_of(&rule).ok().as_slice(), now)

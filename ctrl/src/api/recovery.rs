@@ -38,11 +38,11 @@ pub(crate) fn view(plane: &ControlPlane) -> Result<RecoveryView, StoreError> {
         if hold.is_drill() {
             return Ok(RecoveryView { recovery: Some(hold.recovery), ..RecoveryView::default() });
         }
-        let nodes = tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node);
+        let nodes = tx.list::<Node>(&row::nodes())?.into_iter();
         let silent = nodes.filter(|node| {
             node.status.lifecycle != Lifecycle::Left && !plane.newer_settings().contains_key(&node.node_id)
         });
-        let orders = tx.list::<TierRef>(&row::all_tier_deletions())?.into_iter().map(|(_, order)| order);
+        let orders = tx.list::<TierRef>(&row::all_tier_deletions())?.into_iter();
         let name = |TierRef { key, store, .. }: TierRef| {
             format!("{}/{}/{} in {store}", key.tenant_id, key.namespace, key.stream)
         };

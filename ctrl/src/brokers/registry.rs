@@ -65,7 +65,7 @@ pub(crate) fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) ->
     join::check_not_evicted(tx, &body.node_id, now_millis / 1_000)?;
     check_spec(&body.spec)?;
     check_texts(body.features.iter(), "a feature name is too long, or there are too many")?;
-    for (_, other) in tx.list::<Node>(&row::nodes())? {
+    for other in tx.list::<Node>(&row::nodes())? {
         let serving = matches!(other.status.lifecycle, Lifecycle::Live | Lifecycle::Draining);
         if serving && other.node_id != body.node_id && other.spec.advertise_addr == body.spec.advertise_addr {
             return Err(RegistryError::Conflict("another serving node has this advertise_addr"));
@@ -112,7 +112,7 @@ pub(crate) fn is_memory_only(node: &Node) -> bool {
 /// Whether brokers are serving, and none of them has a disk.
 pub(crate) fn are_all_memory_only(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
     let nodes = tx.list::<Node>(&row::nodes())?;
-    let mut serving = nodes.iter().map(|(_, node)| node).filter(|node| node.is_serving()).peekable();
+    let mut serving = nodes.iter().filter(|node| node.is_serving()).peekable();
     Ok(serving.peek().is_some() && serving.all(is_memory_only))
 }
 
@@ -200,7 +200,7 @@ pub(crate) fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError
         ));
     }
     let names_it = |a: &Assignment| a.leader == node_id || a.replicas.iter().any(|id| id == node_id);
-    if tx.list::<Assignment>(&row::assignments())?.iter().any(|(_, a)| names_it(a)) {
+    if tx.list::<Assignment>(&row::assignments())?.iter().any(|a| names_it(a)) {
         return Err(RegistryError::Conflict("the node still has shards; see `felix shard ls`"));
     }
     let floor: u64 = tx.get(&row::node_incarnation_floor())?.unwrap_or(0);

@@ -54,7 +54,7 @@ impl BackupRuns {
 
     /// The row of each store, by the store's name.
     pub(crate) fn all(tx: &mut Tx<'_>) -> Result<BTreeMap<String, BackupRuns>, StoreError> {
-        let rows = tx.list(&row::all_backup_runs())?.into_iter();
+        let rows = tx.entries(&row::all_backup_runs())?.into_iter();
         Ok(rows.map(|(key, runs)| (row::last_part(&key), runs)).collect())
     }
 

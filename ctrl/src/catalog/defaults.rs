@@ -48,7 +48,7 @@ impl WeakSettings {
 
 /// The replicas of a new durable stream or cache. Brokers that are down count, so an outage never lowers it.
 pub(crate) fn default_factor(tx: &mut Tx<'_>) -> Result<u32, StoreError> {
-    let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
+    let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|node| node.replicates()).count();
     Ok(if brokers >= DEFAULT_REPLICAS as usize { DEFAULT_REPLICAS } else { 1 })
 }
 

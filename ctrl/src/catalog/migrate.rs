@@ -16,7 +16,7 @@ use crate::store::{StoreError, Want, past, row};
 /// Runs the steps that an instance takes when it becomes active.
 pub(crate) fn run(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     // The preview stored the rules of a bootstrap, but did not apply them.
-    for (key, seed) in tx.list::<BootstrapRequest>(&row::all_bootstraps())? {
+    for (key, seed) in tx.entries::<BootstrapRequest>(&row::all_bootstraps())? {
         rbac::import(tx, &row::last_part(&key), &seed)?;
     }
     find_tenant_deletions(tx)?;
@@ -30,13 +30,13 @@ pub(crate) fn run(tx: &mut Tx<'_>) -> Result<(), StoreError> {
 /// Adds tombstones for those `incarnations` whose deletion an older release recorded only in the feeds.
 pub(crate) fn backfill_tombstones(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<(), StoreError> {
     let wanted = |op, incarnation| op == CatalogOp::Deleted && incarnations.contains(&incarnation);
-    for (_, StreamChange { op, key, incarnation, .. }) in tx.list(&row::changes(Feed::Streams))? {
+    for StreamChange { op, key, incarnation, .. } in tx.list(&row::changes(Feed::Streams))? {
         if wanted(op, incarnation) {
             let path = [&*key.tenant_id, &key.namespace, &key.stream];
             tombstones::record(tx, incarnation, incarnation_id(ResourceKind::Stream, path, incarnation))?;
         }
     }
-    for (_, CacheChange { op, key, incarnation, .. }) in tx.list(&row::changes(Feed::Caches))? {
+    for CacheChange { op, key, incarnation, .. } in tx.list(&row::changes(Feed::Caches))? {
         if wanted(op, incarnation) {
             let path = [&*key.tenant_id, &key.namespace, &key.cache];
             tombstones::record(tx, incarnation, incarnation_id(ResourceKind::Cache, path, incarnation))?;

@@ -26,8 +26,7 @@ pub(crate) struct Counts {
 impl Counts {
     /// Counts the committed rows.
     pub(crate) fn read(tx: &Tx<'_>, tenant: &str) -> Result<Counts, StoreError> {
-        let streams = tx.list(&row::streams_of(tenant))?.into_iter().map(|(_, stream)| stream);
-        Ok(Counts::of(streams, tx.list(&row::caches_of(tenant))?.into_iter().map(|(_, cache)| cache)))
+        Ok(Counts::of(&tx.list(&row::streams_of(tenant))?, &tx.list(&row::caches_of(tenant))?))
     }
 
     /// What a storage quota leaves for caches and groups. They get a tenth even if streams have reserved all of it.
@@ -35,9 +34,9 @@ impl Counts {
         quota.saturating_sub(self.stored_bytes).max(quota / 10)
     }
 
-    fn of(streams: impl Iterator<Item = Stream>, caches: impl Iterator<Item = Cache>) -> Counts {
+    fn of(streams: &[Stream], caches: &[Cache]) -> Counts {
         let mut counts = Counts::default();
-        for cache in caches.filter(|cache| cache.namespace != KAFKA_NAMESPACE) {
+        for cache in caches.iter().filter(|cache| cache.namespace != KAFKA_NAMESPACE) {
             (counts.streams, counts.shards) = (counts.streams + 1, counts.shards + u64::from(cache.shards));
         }
         for stream in streams {
@@ -62,8 +61,8 @@ impl Counts {
 /// Refuses a transaction whose writes take the tenant over a quota.
 pub(crate) fn check(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
     let Some(quota) = tx.get::<Quota>(&row::quota(tenant))? else { return Ok(()) };
-    let streams = tx.list_with_writes(&row::streams_of(tenant))?.into_iter();
-    let after = Counts::of(streams, tx.list_with_writes(&row::caches_of(tenant))?.into_iter());
+    let streams = tx.list_with_writes(&row::streams_of(tenant))?;
+    let after = Counts::of(&streams, &tx.list_with_writes(&row::caches_of(tenant))?);
     let before = Counts::read(tx, tenant)?;
     if quota.stored_bytes.is_some() && after.unlimited > before.unlimited {
         let why = "the tenant has a storage quota, so a durable stream needs retention.max_size_bytes (--retention-bytes)";

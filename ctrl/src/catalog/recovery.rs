@@ -209,13 +209,13 @@ pub(crate) fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> 
     Feed::ALL.into_iter().try_for_each(|feed| tx.restart_feed(feed, past_seq))?;
     // These work only once, and may have been used since.
     tx.delete_under(&row::invitations())?;
-    for (key, credential) in tx.list::<Credential>(&row::all_credentials())? {
+    for (key, credential) in tx.entries::<Credential>(&row::all_credentials())? {
         if matches!(credential.source, Source::Exchange(_)) {
             tx.delete(key);
         }
     }
     let floor = tx.counter(Counter::GenerationFloor)?;
-    for (key, mut assignment) in tx.list::<Assignment>(&row::assignments())? {
+    for (key, mut assignment) in tx.entries::<Assignment>(&row::assignments())? {
         assignment.generation = assignment.generation.max(floor) + 1;
         if let Some(quorum) = &mut assignment.quorum {
             quorum.frozen = true;
@@ -228,7 +228,7 @@ pub(crate) fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> 
 /// Withholds every broker's addresses from the others until it has registered again. If the original cluster is still
 /// running, clients would otherwise be redirected or forwarded to its brokers.
 pub(crate) fn doubt_addresses(tx: &mut Tx<'_>) -> Result<(), StoreError> {
-    for (key, mut node) in tx.list::<Node>(&row::nodes())? {
+    for (key, mut node) in tx.entries::<Node>(&row::nodes())? {
         node.status.registered_at_millis = NOT_REGISTERED;
         tx.put(key, &node);
     }

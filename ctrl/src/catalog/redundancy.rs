@@ -116,7 +116,7 @@ impl Redundancy<'_> {
     fn region_warning(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<String>, StoreError> {
         let Redundancy { path: [.., name], region: Some(region), .. } = *self else { return Ok(None) };
         let nodes = tx.list::<Node>(&row::nodes())?;
-        let regions = BTreeSet::from_iter(nodes.iter().map(|(_, node)| node.spec.region.as_str()));
+        let regions = BTreeSet::from_iter(nodes.iter().map(|node| node.spec.region.as_str()));
         if regions.is_empty() || regions.iter().any(|other| bridges.allows(self.region, other)) {
             return Ok(None);
         }
@@ -134,7 +134,7 @@ impl Redundancy<'_> {
         }
         let nodes = tx.list::<Node>(&row::nodes())?;
         let in_region = |node: &Node| bridges.allows(self.region, &node.spec.region);
-        let brokers = nodes.iter().filter(|(_, node)| node.replicates() && in_region(node)).count();
+        let brokers = nodes.iter().filter(|node| node.replicates() && in_region(node)).count();
         let (replicas, why) = if !self.durable {
             (1, "in-memory streams are not replicated")
         } else if brokers < factor.min(VOTERS_MAX) as usize {

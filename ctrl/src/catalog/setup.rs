@@ -34,7 +34,7 @@ pub(crate) struct First {
 pub(crate) fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
     let unusable = |error: SigningError| StoreError::Open(error.0);
     migrate::run(tx)?;
-    for (key, mut keys) in tx.list::<SigningKeys>(&row::all_signing_keys())? {
+    for (key, mut keys) in tx.entries::<SigningKeys>(&row::all_signing_keys())? {
         if keys.seal(&settings.vault).map_err(|error| unusable(error.into()))? {
             tx.put(key, &keys);
         }

@@ -114,7 +114,7 @@ pub(crate) fn patch_stream(
     if found.durable && !patched.durable {
         let shards =
             tx.list::<Assignment>(&row::assignments_of(tenant, namespace, ResourceKind::Stream, name))?;
-        if shards.iter().any(|(_, shard)| shard.quorum.is_some()) {
+        if shards.iter().any(|shard| shard.quorum.is_some()) {
             return Err(CatalogError::Conflict(format!("`{name}` is replicated, so it must stay durable")));
         }
         tx.put(row::once_durable(found.incarnation), &true);

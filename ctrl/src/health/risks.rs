@@ -69,7 +69,7 @@ pub(crate) fn check_safety(
     brokers: usize,
 ) -> Result<Vec<Finding>, StoreError> {
     let mut findings = Vec::new();
-    let has_kafka = tx.list::<Node>(&row::nodes())?.iter().any(|(_, node)| node.spec.kafka_addr.is_some());
+    let has_kafka = tx.list::<Node>(&row::nodes())?.iter().any(|node| node.spec.kafka_addr.is_some());
     for resource in resources {
         let [tenant, namespace, name] = resource.path();
         let (noun, Safety { durable, factor, consistency }) = match resource {

@@ -162,7 +162,7 @@ impl Ledger {
 
     /// Every row under a prefix.
     pub fn list<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
-        rows(&*self.store, Want::under(prefix, usize::MAX))?.iter().map(|(_, row)| parse(row)).collect()
+        self.view(|tx| tx.list(prefix))
     }
 
     /// Reads several ranges from one consistent snapshot.
@@ -301,8 +301,13 @@ impl<'a> Tx<'a> {
         Ok(found.map(|row| row.value))
     }
 
-    /// Every committed row under a prefix, with its key. Own writes are not seen.
-    pub fn list<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<(Key, T)>, StoreError> {
+    /// Every committed row under a prefix. Own writes are not seen.
+    pub fn list<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
+        rows(self.store, Want::under(prefix, usize::MAX))?.iter().map(|(_, row)| parse(row)).collect()
+    }
+
+    /// Like [`Tx::list`], with each row's key.
+    pub fn entries<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<(Key, T)>, StoreError> {
         self.range(Want::under(prefix, usize::MAX))
     }
 
@@ -313,7 +318,7 @@ impl<'a> Tx<'a> {
 
     /// Every row under a prefix as this transaction would leave it, in no particular order.
     pub(crate) fn list_with_writes<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
-        let kept = self.list(prefix)?.into_iter().filter(|(key, _)| !self.writes.contains_key(key));
+        let kept = self.entries(prefix)?.into_iter().filter(|(key, _)| !self.writes.contains_key(key));
         let new = self.written().filter(|(key, _)| key.starts_with(prefix)).filter_map(|(_, value)| value);
         kept.map(|(_, item)| Ok(item)).chain(new.map(parse_value)).collect()
     }

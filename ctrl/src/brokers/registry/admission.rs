@@ -322,8 +322,8 @@ fn check_cluster(tx: &mut Tx<'_>, identity: &NodeIdentity, cluster: &str) -> Res
 /// two catalogs have none in common.
 fn knows_any(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<bool, StoreError> {
     migrate::backfill_tombstones(tx, incarnations)?;
-    let streams = tx.list::<Stream>(&row::streams())?.into_iter().map(|(_, stream)| stream.incarnation);
-    let caches = tx.list::<Cache>(&row::caches())?.into_iter().map(|(_, cache)| cache.incarnation);
+    let streams = tx.list::<Stream>(&row::streams())?.into_iter().map(|stream| stream.incarnation);
+    let caches = tx.list::<Cache>(&row::caches())?.into_iter().map(|cache| cache.incarnation);
     let live: BTreeSet<u64> = streams.chain(caches).collect();
     for incarnation in incarnations {
         if live.contains(incarnation) || !tombstones::of(tx, *incarnation)?.is_empty() {
@@ -395,7 +395,7 @@ fn check_volumes(
 /// A broker that has another broker's volume in place of its own was started on the wrong directory. Accepting that as a
 /// loss would cost both brokers their votes.
 fn check_not_swapped(tx: &mut Tx<'_>, node_id: &str, identity: &NodeIdentity) -> Result<(), RegistryError> {
-    for (_, other) in tx.list::<Node>(&row::nodes())? {
+    for other in tx.list::<Node>(&row::nodes())? {
         let owner = &other.node_id;
         let Some(known) = tx.get::<Known>(&row::node_identity(owner))? else { continue };
         let taken = identity
@@ -440,12 +440,12 @@ fn volume_missing(node_id: &str, what: &str, ids: &str) -> RegistryError {
 /// The node's shards of durable streams and of caches.
 fn logged(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Assignment>, StoreError> {
     let mut durable = BTreeSet::new();
-    for (_, stream) in tx.list::<Stream>(&row::streams())? {
+    for stream in tx.list::<Stream>(&row::streams())? {
         if stream.durable || tx.get(&row::once_durable(stream.incarnation))?.unwrap_or(false) {
             durable.insert(stream.incarnation);
         }
     }
-    let assignments = tx.list::<Assignment>(&row::assignments())?.into_iter().map(|(_, a)| a);
+    let assignments = tx.list::<Assignment>(&row::assignments())?.into_iter();
     let has_log = |a: &Assignment| a.key.kind == ResourceKind::Cache || durable.contains(&a.incarnation);
     Ok(assignments.filter(|a| a.has_member(node_id) && has_log(a)).collect())
 }

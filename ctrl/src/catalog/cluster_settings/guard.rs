@@ -28,8 +28,7 @@ impl Change<'_> {
     /// Judges the change, and forgets the ids of the stores that start over in another place.
     pub(crate) fn prepare(&self, tx: &mut Tx<'_>) -> Result<Verdict, StoreError> {
         let (old, new, mut warnings) = (self.old.stores(), self.new.stores(), Vec::new());
-        let streams =
-            Vec::from_iter(tx.list::<Stream>(&row::streams())?.into_iter().map(|(_, stream)| stream));
+        let streams = tx.list::<Stream>(&row::streams())?;
         for name in BTreeSet::from_iter(old.keys().chain(new.keys())) {
             let (before, after) = (old.get(name), new.get(name));
             let holders = Vec::from_iter(self.holders.iter().filter(|holder| holder.store.name == *name));
@@ -110,7 +109,7 @@ fn user_of(tx: &mut Tx<'_>, store: &str, streams: &[Stream]) -> Result<Option<St
 /// Explains what a new default store would do to the existing streams, if any of them has a retention limit.
 fn lifted_retention(tx: &mut Tx<'_>, streams: &[Stream]) -> Result<Option<String>, StoreError> {
     let mut defaults = vec![Retention::default()];
-    for (_, node) in tx.list::<Node>(&row::nodes())? {
+    for node in tx.list::<Node>(&row::nodes())? {
         defaults.extend(tx.get::<Retention>(&row::node_retention(&node.node_id))?);
     }
     let mut limited = Vec::new();
