@@ -5,7 +5,19 @@ use std::any::Any;
 
 use tokio::task::JoinError;
 
-type Output = Box<dyn Any + Send>;
+/// A value without its type, so that the code that passes it on is compiled only once.
+pub(crate) struct Erased(Box<dyn Any + Send>);
+
+impl Erased {
+    pub(crate) fn new<T: Send + 'static>(value: T) -> Erased {
+        Erased(Box::new(value))
+    }
+
+    /// Panics unless `T` is the type that was passed to [`Erased::new`].
+    pub(crate) fn into_inner<T: 'static>(self) -> T {
+        *self.0.downcast().expect("a value is taken out with the type that it had")
+    }
+}
 
 /// Runs `work` on a blocking thread. If `work` panics, so does the caller.
 pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -19,7 +31,6 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
 pub(crate) async fn try_run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    let erased: Box<dyn FnOnce() -> Output + Send> = Box::new(move || Box::new(work()));
-    let output = tokio::task::spawn_blocking(erased).await?;
-    Ok(*output.downcast().expect("the output has the type that `work` returns"))
+    let erased: Box<dyn FnOnce() -> Erased + Send> = Box::new(move || Erased::new(work()));
+    tokio::task::spawn_blocking(erased).await.map(Erased::into_inner)
 }

@@ -13,10 +13,11 @@ use super::error::ApiError;
 use super::request::RequestId;
 use crate::access::audit;
 use crate::access::credentials::Presented;
+use crate::blocking::Erased;
 use crate::catalog::quota;
 use crate::clock;
 use crate::process::plane::ControlPlane;
-use crate::store::ledger::Tx;
+use crate::store::ledger::{ErasedDecision, Tx};
 use crate::store::{Key, StoreError, row};
 
 /// The longest path in an audit entry.
@@ -116,14 +117,26 @@ impl Author {
         plane: &ControlPlane,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E> + Send + 'static,
     ) -> Result<T, ApiError> {
+        let erased: ErasedDecision<ApiError> =
+            Box::new(move |tx| decide(tx).map(Erased::new).map_err(Into::into));
+        self.write_erased(plane, erased).await.map(Erased::into_inner)
+    }
+
+    async fn write_erased(
+        &self,
+        plane: &ControlPlane,
+        decide: ErasedDecision<ApiError>,
+    ) -> Result<Erased, ApiError> {
         let author = self.with(AuditEntry { at_millis: clock::wall_millis(), ..self.entry.clone() });
         let written = plane.ledger.write(move |tx| {
             author.check(tx)?;
-            let decided = decide(tx).map_err(Into::into)?;
+            let decided = decide(tx)?;
             Ok::<_, ApiError>((decided, author.conclude(tx)?))
         });
         let (decided, entry) = written.await?;
-        log_change(entry);
+        if let Some(AuditEntry { actor, action, object, address, request_id, .. }) = entry {
+            tracing::info!(target: "audit", actor, action, object, address, request_id, "changed");
+        }
         Ok(decided)
     }
 
@@ -160,12 +173,6 @@ impl Author {
             Ok::<_, ApiError>(StatusCode::NO_CONTENT)
         };
         self.write(plane, delete).await
-    }
-}
-
-fn log_change(entry: Option<AuditEntry>) {
-    if let Some(AuditEntry { actor, action, object, address, request_id, .. }) = entry {
-        tracing::info!(target: "audit", actor, action, object, address, request_id, "changed");
     }
 }
 

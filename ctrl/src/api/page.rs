@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::error::ApiError;
 use crate::limits::{PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
 use crate::store::ledger::{Ledger, parse};
-use crate::store::{Key, Want, past};
+use crate::store::{Key, Row, StoreError, Want, past};
 
 /// A query's parameters in the order given, repeated ones included.
 pub(crate) struct Params(Vec<(String, String)>);
@@ -92,33 +92,41 @@ impl PageRequest {
         prefix: &[u8],
         keep: impl Fn(&T) -> bool,
     ) -> Result<Page<T>, ApiError> {
+        let mut items = Vec::new();
+        let next_cursor = self.scan(ledger, prefix, &mut |row| {
+            let count = items.len();
+            items.extend(Some(parse(row)?).filter(&keep));
+            Ok(items.len() > count)
+        })?;
+        items.truncate(self.limit);
+        Ok(Page { items, next_cursor })
+    }
+
+    /// Offers rows to `take` until it has accepted more than a page. Returns the cursor of the next page.
+    fn scan(
+        &self,
+        ledger: &Ledger,
+        prefix: &[u8],
+        take: &mut dyn FnMut(&Row) -> Result<bool, StoreError>,
+    ) -> Result<Option<String>, StoreError> {
         let until = past(prefix);
         let mut from = prefix.to_vec();
         if let Some(after) = &self.after {
             from.extend_from_slice(after);
             from.push(0);
         }
-        let mut kept: Vec<(Key, T)> = Vec::new();
+        let mut taken: Vec<Key> = Vec::new();
         // One extra row shows whether another page follows.
-        while kept.len() <= self.limit {
+        while taken.len() <= self.limit {
             let want = Want { from, until: until.clone(), limit: self.limit + 1 };
             let rows = ledger.read(&[want])?.into_iter().next().unwrap_or_default();
-            let Some((last, _)) = rows.last() else { break };
+            let Some((last, _)) = rows.last() else { return Ok(None) };
             from = last.clone();
             from.push(0);
             for (key, row) in rows {
-                let item = parse(&row)?;
-                if keep(&item) {
-                    kept.push((key, item));
-                }
+                taken.extend(take(&row)?.then_some(key));
             }
         }
-        let more = kept.len() > self.limit;
-        kept.truncate(self.limit);
-        let next_cursor = match kept.last() {
-            Some((key, _)) if more => key.strip_prefix(prefix).map(|rest| URL_SAFE_NO_PAD.encode(rest)),
-            _ => None,
-        };
-        Ok(Page { items: kept.into_iter().map(|(_, item)| item).collect(), next_cursor })
+        Ok(taken[self.limit - 1].strip_prefix(prefix).map(|rest| URL_SAFE_NO_PAD.encode(rest)))
     }
 }

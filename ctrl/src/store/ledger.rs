@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::{Mutex, watch};
 
-use crate::blocking;
+use crate::blocking::{self, Erased};
 use crate::catalog::feed::{self, Feed};
 use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want, row};
 
@@ -22,6 +22,9 @@ use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want
 pub const WRITE_LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Attempts at a decision that conflicts with another writer of the same store.
 const ATTEMPTS_MAX: u32 = 5;
+
+/// A decision without its own type and that of its result.
+pub(crate) type ErasedDecision<E> = Box<dyn Fn(&mut Tx<'_>) -> Result<Erased, E> + Send>;
 
 /// Counters that survive restarts and never fall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,17 +183,22 @@ impl Ledger {
         T: Send + 'static,
         E: From<WriteError> + Send + 'static,
     {
-        let (guard, ledger) = (self.lock().await?, Arc::clone(self));
+        self.write_erased(Box::new(move |tx| decide(tx).map(Erased::new))).await.map(Erased::into_inner)
+    }
+
+    /// The part of [`Ledger::write`] that is compiled once for each error type, not for each decision.
+    async fn write_erased<E>(self: &Arc<Self>, decide: ErasedDecision<E>) -> Result<Erased, E>
+    where
+        E: From<WriteError> + Send + 'static,
+    {
+        let locking = Arc::clone(&self.write_lock).lock_owned();
+        let guard = tokio::time::timeout(WRITE_LOCK_WAIT_MAX, locking).await.map_err(|_| WriteError::Busy)?;
+        let ledger = Arc::clone(self);
         let written = blocking::run(move || {
             let _guard = guard;
             ledger.write_now(decide)
         });
         written.await
-    }
-
-    async fn lock(&self) -> Result<OwnedMutexGuard<()>, WriteError> {
-        let locking = Arc::clone(&self.write_lock).lock_owned();
-        tokio::time::timeout(WRITE_LOCK_WAIT_MAX, locking).await.map_err(|_| WriteError::Busy)
     }
 
     /// The body of [`Ledger::write`]. The caller must be the only writer.
