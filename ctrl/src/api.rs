@@ -57,11 +57,13 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Json, Router};
+use serde::de::DeserializeOwned;
 
 use self::error::ApiError;
 use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
 use crate::process::plane::ControlPlane;
+use crate::store::Key;
 
 /// The first argument of most handlers.
 type Plane = State<Arc<ControlPlane>>;
@@ -133,31 +135,26 @@ fn catalog_routes(routes: &mut Routes) {
     routes.add(&format!("POST {all}"), "Create a namespace", namespaces::create);
     let namespace = format!("{all}/{{namespace}}");
     routes.add(&format!("DELETE {namespace}"), "Delete a namespace and everything in it", namespaces::delete);
+    let [resources, streams, caches] =
+        ["resources", "streams", "caches"].map(|name| format!("{namespace}/{name}"));
+    let (stream, cache) = (format!("{streams}/{{stream}}"), format!("{caches}/{{cache}}"));
+    routes.add(&format!("POST {resources}"), "Create several streams and caches", resources::create);
+    routes.add(&format!("GET {streams}?limit&cursor"), "List streams", streams::list);
+    routes.add(&format!("POST {streams}?wait_ms"), "Create a stream", streams::create);
+    routes.add(&format!("GET {stream}?wait_ms"), "Get a stream", streams::get);
+    routes.add(&format!("GET {stream}/layout"), "Get a stream that you may read", streams::layout);
     routes.add(
-        &format!("POST {namespace}/resources"),
-        "Create several streams and caches",
-        resources::create,
-    );
-    routes.add(&format!("GET {namespace}/streams?limit&cursor"), "List streams", streams::list);
-    routes.add(&format!("POST {namespace}/streams?wait_ms"), "Create a stream", streams::create);
-    routes.add(&format!("GET {namespace}/streams/{{stream}}?wait_ms"), "Get a stream", streams::get);
-    routes.add(
-        &format!("GET {namespace}/streams/{{stream}}/layout"),
-        "Get a stream that you may read",
-        streams::layout,
-    );
-    routes.add(
-        &format!("GET {namespace}/streams/{{stream}}/settings"),
+        &format!("GET {stream}/settings"),
         "Get the settings of a stream that you may read",
         streams::settings,
     );
-    routes.add(&format!("PATCH {namespace}/streams/{{stream}}?wait_ms"), "Change a stream", streams::patch);
-    routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
-    routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);
-    routes.add(&format!("POST {namespace}/caches?wait_ms"), "Create a cache", caches::create);
-    routes.add(&format!("GET {namespace}/caches/{{cache}}?wait_ms"), "Get a cache", caches::get);
-    routes.add(&format!("PATCH {namespace}/caches/{{cache}}?wait_ms"), "Change a cache", caches::patch);
-    routes.add(&format!("DELETE {namespace}/caches/{{cache}}"), "Delete a cache", caches::delete);
+    routes.add(&format!("PATCH {stream}?wait_ms"), "Change a stream", streams::patch);
+    routes.add(&format!("DELETE {stream}"), "Delete a stream", streams::delete);
+    routes.add(&format!("GET {caches}?limit&cursor"), "List caches", caches::list);
+    routes.add(&format!("POST {caches}?wait_ms"), "Create a cache", caches::create);
+    routes.add(&format!("GET {cache}?wait_ms"), "Get a cache", caches::get);
+    routes.add(&format!("PATCH {cache}?wait_ms"), "Change a cache", caches::patch);
+    routes.add(&format!("DELETE {cache}"), "Delete a cache", caches::delete);
 }
 
 /// The bootstrap listener. Returns `not_enabled` for every request when bootstrap is off.
@@ -188,4 +185,9 @@ fn finished(router: Router<Arc<ControlPlane>>, plane: Arc<ControlPlane>) -> Rout
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(Arc::clone(&plane), request::finish))
         .with_state(plane)
+}
+
+/// Reads a row that a request names. `what` names it in the error if it does not exist.
+fn find<T: DeserializeOwned>(plane: &ControlPlane, key: Key, what: &str) -> Result<T, ApiError> {
+    plane.ledger.get(key)?.ok_or_else(|| ApiError::not_found(format!("{what} does not exist")))
 }

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, RawPathParams};
+use axum::extract::{FromRequestParts, Path, RawPathParams};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
@@ -33,6 +33,12 @@ pub(crate) struct Caller {
     /// `None` for a broker's certificate.
     pub tenant: Option<String>,
     pub subject: String,
+    pub author: Author,
+}
+
+/// A caller that may manage the node in the path. The check precedes reading the body, which may be large.
+pub(crate) struct NodeCaller {
+    pub node_id: String,
     pub author: Author,
 }
 
@@ -177,6 +183,20 @@ impl FromRequestParts<Arc<ControlPlane>> for TenantCaller {
         let tenant = params.iter().find(|(name, _)| *name == "tenant_id").map(|(_, value)| value.to_owned());
         let tenant = tenant.ok_or_else(ApiError::unauthorized)?;
         authenticate(plane, parts, Some(tenant)).map(TenantCaller)
+    }
+}
+
+impl FromRequestParts<Arc<ControlPlane>> for NodeCaller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(
+        parts: &mut Parts,
+        plane: &Arc<ControlPlane>,
+    ) -> Result<NodeCaller, ApiError> {
+        let caller = Caller::from_request_parts(parts, plane).await?;
+        let Path(node_id) = Path::<String>::from_request_parts(parts, plane).await?;
+        caller.require_node(&node_id)?;
+        Ok(NodeCaller { node_id, author: caller.author })
     }
 }
 

@@ -14,7 +14,7 @@ use super::page::Params;
 use super::request::Document;
 use super::served::Wait;
 use super::warnings::Warnings;
-use super::{JsonResult, Plane};
+use super::{JsonResult, Plane, find};
 use crate::brokers::registry;
 use crate::catalog::redundancy::Redundancy;
 use crate::catalog::{self, Creation};
@@ -30,9 +30,7 @@ pub(crate) async fn list(
     params: Params,
 ) -> JsonResult<Page<CacheView>> {
     caller.require_any(Action::CacheManage, ObjectKind::Cache)?;
-    if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
-        return Err(ApiError::not_found("the namespace does not exist"));
-    }
+    find::<Namespace>(&plane, row::namespace(&tenant, &namespace), "the namespace")?;
     let visible = |item: &Cache| may_manage(&caller, &tenant, &namespace, &item.cache).is_ok();
     let page = params.page()?.read(&plane.ledger, &row::caches_in(&tenant, &namespace), visible)?;
     let items = page.items.into_iter().map(|cache| view(&plane, cache)).collect::<Result<_, _>>()?;
@@ -75,8 +73,7 @@ pub(crate) async fn get(
     params: Params,
 ) -> JsonResult<CacheView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
-    let found: Option<Cache> = plane.ledger.get(row::cache(&tenant, &namespace, &name))?;
-    let cache = found.ok_or_else(|| ApiError::not_found("the cache does not exist"))?;
+    let cache = find(&plane, row::cache(&tenant, &namespace, &name), "the cache")?;
     view_when_served(&plane, cache, Wait::of(&params)?).await
 }
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use felix_control::{
     Action, AuditEntry, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, Quorum,
     REPORT_REPLICAS_MAX, ReplicaStatus, ReportAck, check_node_id,
 };
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
@@ -29,12 +29,9 @@ pub(crate) fn routes(routes: &mut Routes) {
 
 async fn report(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<BrokerReport>,
 ) -> JsonResult<ReportAck> {
-    // Before reading the body, which may be large.
-    caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     let oversized = |status: &ReplicaStatus| {
         status.followers.len() > MEMBERS_MAX

@@ -1,5 +1,6 @@
 //! API error responses, and the mapping from the inner modules' errors to them.
 
+use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use felix_control::{StoreFailure, StoreFailureKind};
@@ -128,6 +129,12 @@ impl IntoResponse for ApiError {
         let mut response = self.status.into_response();
         response.extensions_mut().insert(self);
         response
+    }
+}
+
+impl From<PathRejection> for ApiError {
+    fn from(rejection: PathRejection) -> ApiError {
+        ApiError::of_status(rejection.status())
     }
 }
 

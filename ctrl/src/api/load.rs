@@ -1,14 +1,14 @@
 //! Brokers' load reports, `/v1/cluster/load`, and moving shards because of their load.
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use felix_control::{
     Action, Assignment, AssignmentKey, AutoBalance, BalancePlan, BalanceRequest, BrokerMove, ClusterLoad,
     CoreMove, CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, Object, ObjectKind, PinRequest,
     ResourceKind,
 };
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
@@ -58,11 +58,9 @@ pub(crate) fn routes(routes: &mut Routes) {
 
 async fn report(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<LoadReport>,
 ) -> JsonResult<LoadAck> {
-    caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     let items: usize = report.shards.iter().map(|shard| 1 + shard.groups.len()).sum();
     let cores: usize = report.cores.iter().map(|core| 1 + core.full_pools.len()).sum();

@@ -11,7 +11,7 @@ use felix_control::{
     NodeSpec, NodeView, Object, RegisterAnswer, RegisterNode, Registration, SyncStatus,
 };
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
@@ -188,24 +188,21 @@ async fn drain_status(
 /// Refuses a drain that would strand a replicated shard or, with `strict`, any shard. Otherwise such shards stay.
 async fn drain(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, author }: NodeCaller,
     params: Params,
 ) -> JsonResult<Node> {
-    caller.require_node(&node_id)?;
     let (strict, force) = (params.switch("strict")?, params.switch("force")?);
     if !force && find(&plane, &node_id)?.status.lifecycle == Lifecycle::Live {
         plane.supervise(|supervisor, now| supervisor.check_drain(&node_id, strict, now))??;
     }
-    let node = caller.author.write(&plane, move |tx| registry::drain(tx, &node_id)).await?;
+    let node = author.write(&plane, move |tx| registry::drain(tx, &node_id)).await?;
     Ok(changed(&plane, node))
 }
 
-async fn deregister(State(plane): Plane, caller: Caller, Path(node_id): Path<String>) -> JsonResult<Node> {
-    caller.require_node(&node_id)?;
+async fn deregister(State(plane): Plane, NodeCaller { node_id, author }: NodeCaller) -> JsonResult<Node> {
     let known = find(&plane, &node_id)?;
     let heard_at = heard(known, &plane.leases()).status.last_heartbeat_at_millis;
-    let written = caller.author.write(&plane, move |tx| {
+    let written = author.write(&plane, move |tx| {
         registry::store_heartbeat(tx, &node_id, heard_at)?;
         registry::deregister(tx, &node_id)
     });
@@ -237,9 +234,8 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn find(plane: &ControlPlane, node_id: &str) -> Result<Node, ApiError> {
-    let found = plane.ledger.get(row::node(node_id))?;
-    found.ok_or_else(|| ApiError::not_found("the node does not exist"))
+pub(super) fn find(plane: &ControlPlane, node_id: &str) -> Result<Node, ApiError> {
+    super::find(plane, row::node(node_id), "the node")
 }
 
 fn changed(plane: &ControlPlane, node: Node) -> Json<Node> {

@@ -19,7 +19,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::Plane;
-use super::auth::{Anonymous, Caller, TenantCaller};
+use super::auth::{Anonymous, Caller, NodeCaller, TenantCaller};
 use super::error::ApiError;
 use super::page::Params;
 use super::request::{Deferred, Document};
@@ -192,6 +192,7 @@ macro_rules! parts {
 parts! {
     for Caller, operation => operation.json["security"] = json!([{"bearer": []}]);
     for TenantCaller, operation => Caller::describe(operation);
+    for NodeCaller, operation => Caller::describe(operation);
     <T: JsonSchema> for Document<T>, operation => operation.takes::<T>();
     <T: JsonSchema> for Deferred<T>, operation => operation.takes::<T>();
     <T: JsonSchema> for Json<T>, operation => operation.returns::<T>("200");

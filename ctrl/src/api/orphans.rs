@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use felix_control::{
     Action, Lifecycle, Node, ORPHANS_MAX, Object, Orphan, OrphanOrders, OrphanReport, OrphanRequest,
     OrphanView, Page,
 };
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
@@ -33,20 +33,15 @@ pub(crate) fn routes(routes: &mut Routes) {
 
 async fn report(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<OrphanReport>,
 ) -> JsonResult<OrphanOrders> {
-    // Before reading the body, which may be large.
-    caller.require_node(&node_id)?;
     let OrphanReport { items, newer, unlisted, read_to } = body.read(ORPHAN_REPORT_BYTES_MAX).await?;
     let inconsistent = |o: &Orphan| o.definition.as_ref().is_some_and(|d| d.incarnation() != o.incarnation);
     if items.len().max(newer.len()) > ORPHANS_MAX || items.iter().any(inconsistent) {
         return Err(ApiError::invalid("too many orphans, or an orphan with two different incarnations"));
     }
-    if plane.ledger.get::<Node>(row::node(&node_id))?.is_none() {
-        return Err(ApiError::not_found("the node does not exist"));
-    }
+    super::nodes::find(&plane, &node_id)?;
     plane.unlisted_shards().insert(node_id.clone(), unlisted);
     super::recovery::check_evidence(&plane, &node_id, newer, read_to).await?;
     let mut orders = OrphanOrders::default();

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{FromRequestParts, Path, State};
+use axum::http::request::Parts;
 use felix_control::{
     Action, Assignment, AssignmentKey, COPIES_MAX, CopyLimits, MoveAnswer, MoveRequest, MoveView, Object,
     PlacementList, PlanItem, ResourceKind, ShardRef,
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::auth::Caller;
 use super::error::ApiError;
-use super::openapi::Routes;
+use super::openapi::{Operation, Part, Routes};
 use super::page::Params;
 use super::request::Deferred;
 use super::{JsonResult, Plane};
@@ -32,7 +33,35 @@ pub(super) const ATTEMPTS_MAX: usize = 5;
 /// A page has 4 MiB, and a copy that gets none for two minutes is given up.
 const BYTES_PER_SEC_MIN: u64 = 1 << 20;
 
-type ShardPath = Path<(String, String, String, u32)>;
+/// A request about the shard in its path, from a caller who may manage every node.
+struct ShardRequest {
+    caller: Caller,
+    key: AssignmentKey,
+    params: Params,
+}
+
+impl Part for ShardRequest {
+    fn describe(operation: &mut Operation<'_>) {
+        Caller::describe(operation);
+    }
+}
+
+impl FromRequestParts<Arc<ControlPlane>> for ShardRequest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<ControlPlane>) -> Result<Self, ApiError> {
+        let caller = Caller::from_request_parts(parts, plane).await?;
+        let Path((tenant_id, namespace, stream, shard)) = Path::from_request_parts(parts, plane).await?;
+        let params = Params::from_request_parts(parts, plane).await?;
+        caller.require(Action::NodeManage, Object::Cluster)?;
+        let kind = match params.get("kind") {
+            None | Some("stream") => ResourceKind::Stream,
+            Some("cache") => ResourceKind::Cache,
+            Some(_) => return Err(ApiError::invalid("kind must be stream or cache")),
+        };
+        Ok(ShardRequest { caller, key: AssignmentKey { tenant_id, namespace, kind, stream, shard }, params })
+    }
+}
 
 pub(crate) fn routes(routes: &mut Routes) {
     let shard = "{tenant_id}/{namespace}/{name}/{shard}?kind&dry_run";
@@ -146,65 +175,42 @@ async fn start(State(plane): Plane, caller: Caller, body: Deferred<MoveRequest>)
     // An error in a flattened part would not name its field.
     document.parse::<AssignmentKey>(&["destination", "dry_run"])?;
     let MoveRequest { key, destination, dry_run } = document.parse(&[])?;
-    carry_out(&plane, &caller, &key, dry_run, |supervisor, shard, now| {
+    carry_out(&plane, &caller, &key, dry_run, &|supervisor, shard, now| {
         supervisor.start_move(shard, &destination, now)
     })
     .await
 }
 
-async fn cancel(
-    State(plane): Plane,
-    caller: Caller,
-    path: ShardPath,
-    params: Params,
-) -> JsonResult<MoveAnswer> {
-    caller.require(Action::NodeManage, Object::Cluster)?;
-    let key = key_of(path, &params)?;
-    carry_out(&plane, &caller, &key, params.switch("dry_run")?, |supervisor, shard, _| {
+async fn cancel(State(plane): Plane, request: ShardRequest) -> JsonResult<MoveAnswer> {
+    let ShardRequest { caller, key, params } = request;
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, &|supervisor, shard, _| {
         supervisor.cancel_move(shard)
     })
     .await
 }
 
-async fn abandon(
-    State(plane): Plane,
-    caller: Caller,
-    path: ShardPath,
-    params: Params,
-) -> JsonResult<MoveAnswer> {
-    caller.require(Action::NodeManage, Object::Cluster)?;
-    let key = key_of(path, &params)?;
+async fn abandon(State(plane): Plane, request: ShardRequest) -> JsonResult<MoveAnswer> {
+    let ShardRequest { caller, key, params } = request;
     wait_for_reports(&plane, &key).await?;
-    carry_out(&plane, &caller, &key, params.switch("dry_run")?, Supervisor::abandon).await
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, &Supervisor::abandon).await
 }
 
-async fn promote(
-    State(plane): Plane,
-    caller: Caller,
-    path: ShardPath,
-    params: Params,
-) -> JsonResult<MoveAnswer> {
-    caller.require(Action::NodeManage, Object::Cluster)?;
-    let key = key_of(path, &params)?;
+async fn promote(State(plane): Plane, request: ShardRequest) -> JsonResult<MoveAnswer> {
+    let ShardRequest { caller, key, params } = request;
     wait_for_reports(&plane, &key).await?;
-    let planned = carry_out(&plane, &caller, &key, true, Supervisor::promote).await?;
+    let planned = carry_out(&plane, &caller, &key, true, &Supervisor::promote).await?;
     if params.switch("dry_run")? {
         return Ok(planned);
     }
     // First, so that the new leader knows when it opens the shard.
     let shard = key.clone();
     plane.ledger.write(move |tx| crate::catalog::mark_salvaged(tx, &shard)).await?;
-    carry_out(&plane, &caller, &key, false, Supervisor::promote).await
+    carry_out(&plane, &caller, &key, false, &Supervisor::promote).await
 }
 
-async fn discard(
-    State(plane): Plane,
-    caller: Caller,
-    path: ShardPath,
-    params: Params,
-) -> JsonResult<MoveAnswer> {
-    caller.require(Action::NodeManage, Object::Cluster)?;
-    carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::discard).await
+async fn discard(State(plane): Plane, request: ShardRequest) -> JsonResult<MoveAnswer> {
+    let ShardRequest { caller, key, params } = request;
+    carry_out(&plane, &caller, &key, params.switch("dry_run")?, &Supervisor::discard).await
 }
 
 /// Health may already recommend an order that the supervisor refuses in its first seconds.
@@ -212,18 +218,6 @@ async fn wait_for_reports(plane: &ControlPlane, key: &AssignmentKey) -> Result<(
     find(plane, key)?;
     tokio::time::sleep(plane.supervise(|supervisor, now| supervisor.startup_wait(now))?).await;
     Ok(())
-}
-
-fn key_of(
-    Path((tenant_id, namespace, stream, shard)): ShardPath,
-    params: &Params,
-) -> Result<AssignmentKey, ApiError> {
-    let kind = match params.get("kind") {
-        None | Some("stream") => ResourceKind::Stream,
-        Some("cache") => ResourceKind::Cache,
-        Some(_) => return Err(ApiError::invalid("kind must be stream or cache")),
-    };
-    Ok(AssignmentKey { tenant_id, namespace, kind, stream, shard })
 }
 
 pub(super) fn find(plane: &ControlPlane, key: &AssignmentKey) -> Result<Assignment, ApiError> {
@@ -241,7 +235,7 @@ async fn carry_out(
     caller: &Caller,
     key: &AssignmentKey,
     dry_run: bool,
-    decide: impl Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal>,
+    decide: &(dyn Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal> + Sync),
 ) -> JsonResult<MoveAnswer> {
     for _ in 0..ATTEMPTS_MAX {
         let shard = find(plane, key)?.shard_ref();

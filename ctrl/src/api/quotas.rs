@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::{Action, Allowance, Object, PerCore, Quota, QuotaView, Usage};
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
@@ -66,15 +66,11 @@ fn view(plane: &ControlPlane, tenant: &str) -> JsonResult<QuotaView> {
 
 async fn report(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<PerCore<Usage>>,
 ) -> JsonResult<PerCore<Allowance>> {
-    caller.require_node(&node_id)?;
     let usage = body.read(REPLICA_REPORT_BYTES_MAX).await?;
-    if !plane.ledger.view(|tx| tx.exists(&row::node(&node_id)))? {
-        return Err(ApiError::not_found("the node does not exist"));
-    }
+    super::nodes::find(&plane, &node_id)?;
     let (tenants, now) = (Vec::from_iter(usage.tenants.keys().cloned()), clock::since_boot());
     let (mut meters, mut shares) = (plane.meters(), PerCore::default());
     meters.report(&node_id, usage, now);

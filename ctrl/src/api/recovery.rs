@@ -67,8 +67,7 @@ async fn confirm(
     caller: Caller,
     Document(body): Document<RecoveryConfirmation>,
 ) -> JsonResult<RecoveryView> {
-    caller.require(Action::TenantManage, Object::Cluster)?;
-    caller.require(Action::NodeManage, Object::Cluster)?;
+    caller.require_root()?;
     let complete = view(&plane)?.silent_brokers.is_empty();
     let reports = Reports { newer: reported(&plane), unlisted: plane.unlisted_shards().clone(), complete };
     caller.author.write(&plane, move |tx| confirm_in(tx, &reports, body.settings)).await?;

@@ -18,7 +18,7 @@ use super::retention::BrokerDefaults;
 use super::served::Wait;
 use super::tiers::Stores;
 use super::warnings::Warnings;
-use super::{JsonResult, Plane};
+use super::{JsonResult, Plane, find};
 use crate::brokers::tiers::takes_default_tier;
 use crate::catalog::recovery::Hold;
 use crate::catalog::{self, Creation};
@@ -57,9 +57,7 @@ pub(crate) async fn list(
     params: Params,
 ) -> JsonResult<Page<StreamView>> {
     caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
-    if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
-        return Err(ApiError::not_found("the namespace does not exist"));
-    }
+    find::<Namespace>(&plane, row::namespace(&tenant, &namespace), "the namespace")?;
     let visible = |item: &Stream| may_manage(&caller, &tenant, &namespace, &item.stream).is_ok();
     let page = params.page()?.read(&plane.ledger, &row::streams_in(&tenant, &namespace), visible)?;
     let defaults = BrokerDefaults::read(&plane)?;
@@ -128,8 +126,7 @@ pub(crate) async fn get(
     params: Params,
 ) -> JsonResult<StreamView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
-    let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
-    let stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
+    let stream = find(&plane, row::stream(&tenant, &namespace, &name), "the stream")?;
     view_when_served(&plane, stream, Wait::of(&params)?).await
 }
 
@@ -222,8 +219,7 @@ fn readable(
 ) -> Result<Stream, ApiError> {
     let object = Object::Stream { tenant, namespace, stream: name };
     may_manage(caller, tenant, namespace, name).or_else(|_| caller.require(Action::StreamRead, object))?;
-    let found: Option<Stream> = plane.ledger.get(row::stream(tenant, namespace, name))?;
-    with_default_tier(plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
+    with_default_tier(plane, find(plane, row::stream(tenant, namespace, name), "the stream")?)
 }
 
 /// Adds the tier that the stream is about to get, with the limits of its whole log.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use felix_control::{
     Action, DEFAULT_STORE, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult,
     StoreView, Stream, StreamCreate, StreamKey, TIER_ITEMS_MAX, Tier, TierOrders, TierRef, TierReport,
@@ -12,7 +12,7 @@ use felix_control::{
 };
 use serde::Serialize;
 
-use super::auth::Caller;
+use super::auth::{Caller, NodeCaller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
@@ -190,17 +190,12 @@ async fn list(State(plane): Plane, caller: Caller) -> JsonResult<Page<StoreView>
 
 async fn report(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<TierReport>,
 ) -> JsonResult<TierOrders> {
-    // Before reading the body, which may be large.
-    caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     check(&report)?;
-    if plane.ledger.get::<Node>(row::node(&node_id))?.is_none() {
-        return Err(ApiError::not_found("the node does not exist"));
-    }
+    super::nodes::find(&plane, &node_id)?;
     let (applied, refused) = apply(&plane, &report).await?;
     let recorded = record_store_ids(&plane, &report).await?;
     let (stores, now) = (report.stores.clone(), clock::since_boot());
@@ -323,11 +318,9 @@ fn deletions(plane: &ControlPlane, node_id: &str) -> Result<Vec<TierRef>, StoreE
 
 async fn complete(
     State(plane): Plane,
-    caller: Caller,
-    Path(node_id): Path<String>,
+    NodeCaller { node_id, .. }: NodeCaller,
     body: Deferred<StoreTaskResult>,
 ) -> JsonResult<Accepted> {
-    caller.require_node(&node_id)?;
     plane.relay.complete(&node_id, body.read(REPLICA_REPORT_BYTES_MAX).await?);
     Ok(Json(Accepted {}))
 }
