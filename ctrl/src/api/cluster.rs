@@ -15,6 +15,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
 use super::{JsonResult, Plane};
+use crate::catalog::events;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
 use crate::store::ledger::WriteError;
 use crate::store::row;
@@ -62,13 +63,7 @@ async fn report(
     if !losses.is_empty() {
         let recorded = plane.ledger.write(move |tx| {
             for message in &losses {
-                crate::catalog::events::record(
-                    tx,
-                    clock::wall_millis(),
-                    "records_lost",
-                    &node_id,
-                    message.clone(),
-                )?;
+                events::record_now(tx, "records_lost", &node_id, message.clone())?;
             }
             Ok::<_, WriteError>(())
         });

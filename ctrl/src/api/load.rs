@@ -208,7 +208,7 @@ async fn set_auto_balance(
     let written = caller.author.write(&plane, move |tx| {
         if balancer::is_enabled(tx)? != enabled {
             let message = format!("balancing by load was turned {}", if enabled { "on" } else { "off" });
-            events::record(tx, clock::wall_millis(), "auto_balance_set", "cluster", message)?;
+            events::record_now(tx, "auto_balance_set", "cluster", message)?;
         }
         tx.put(row::auto_balance(), &enabled);
         Ok::<_, ApiError>(())
@@ -237,13 +237,7 @@ async fn pin(State(plane): Plane, caller: Caller, body: Deferred<PinRequest>) ->
             if written {
                 let place =
                     core.map_or("no longer pinned".to_owned(), |core| format!("pinned to core {core}"));
-                events::record(
-                    tx,
-                    clock::wall_millis(),
-                    "shard_pinned",
-                    &row.leader,
-                    format!("{} is {place}", row.key),
-                )?;
+                events::record_now(tx, "shard_pinned", &row.leader, format!("{} is {place}", row.key))?;
             }
             Ok::<_, WriteError>(written)
         });

@@ -120,13 +120,7 @@ async fn set_paused(plane: Arc<ControlPlane>, caller: Caller, paused: bool) -> J
             tx.put(row::placement_paused(), &paused);
             let (kind, verb) =
                 if paused { ("placement_paused", "paused") } else { ("placement_resumed", "resumed") };
-            events::record(
-                tx,
-                clock::wall_millis(),
-                kind,
-                "cluster",
-                format!("drains and balancing were {verb}"),
-            )?;
+            events::record_now(tx, kind, "cluster", format!("drains and balancing were {verb}"))?;
         }
         Ok::<_, WriteError>(())
     });
@@ -160,7 +154,7 @@ async fn set_limits(
                 [limits.bytes_per_sec.map(show_size), limits.copies.map(|copies| copies.to_string())]
                     .map(|limit| limit.unwrap_or_else(|| "auto".to_owned()));
             let message = format!("bytes_per_sec is now {rate}, and copies is {copies}");
-            events::record(tx, clock::wall_millis(), "copy_limits_set", "cluster", message)?;
+            events::record_now(tx, "copy_limits_set", "cluster", message)?;
         }
         Ok::<_, WriteError>(())
     });

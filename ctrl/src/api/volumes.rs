@@ -19,7 +19,6 @@ use super::request::Deferred;
 use super::{JsonResult, Plane};
 use crate::brokers::registry::registered_volumes;
 use crate::catalog::events;
-use crate::clock;
 use crate::placement::supervisor::{Supervisor, VolumeQueue, find_volume};
 use crate::process::plane::ControlPlane;
 use crate::store::ledger::{Tx, WriteError};
@@ -113,7 +112,7 @@ async fn order(
             let written = store(tx, &updates)?;
             for Update { node_id, .. } in updates.iter().filter(|update| written && update.old != update.new)
             {
-                events::record(tx, clock::wall_millis(), "volume_order", node_id, message.clone())?;
+                events::record_now(tx, "volume_order", node_id, message.clone())?;
             }
             Ok::<_, WriteError>(written)
         });
@@ -199,7 +198,7 @@ pub(super) async fn advance(plane: &Arc<ControlPlane>, node_id: String) -> Resul
             let written = store(tx, std::slice::from_ref(&update))?;
             if written && for_space(&update.new) && !for_space(&update.old) {
                 let message = "moving shards off a volume that is running out of space".to_owned();
-                events::record(tx, clock::wall_millis(), "volume_relieved", &update.node_id, message)?;
+                events::record_now(tx, "volume_relieved", &update.node_id, message)?;
             }
             Ok::<_, WriteError>(written)
         });

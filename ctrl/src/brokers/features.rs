@@ -7,7 +7,6 @@ use felix_control::{
 };
 
 use crate::catalog::events;
-use crate::clock;
 use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
@@ -68,7 +67,7 @@ pub(crate) fn enable_baseline(tx: &mut Tx<'_>) -> Result<(), StoreError> {
         return Ok(());
     }
     let message = format!("enabled {}; brokers older than 0.1.3 can no longer register", pending.join(", "));
-    events::record(tx, clock::wall_millis(), "features_enabled", "cluster", message)
+    events::record_now(tx, "features_enabled", "cluster", message)
 }
 
 /// Whether the formats of version 0.2.0 may be written: they are enabled, or the cluster is new and no broker lacks them.

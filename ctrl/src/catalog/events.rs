@@ -2,6 +2,7 @@
 
 use felix_control::ClusterEvent;
 
+use crate::clock;
 use crate::limits::EVENTS_MAX;
 use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
@@ -21,4 +22,14 @@ pub(crate) fn record(
     }
     tx.put(row::next_event(), &(seq + 1));
     Ok(())
+}
+
+/// Appends an event with the current time.
+pub(crate) fn record_now(
+    tx: &mut Tx<'_>,
+    kind: &str,
+    subject: &str,
+    message: String,
+) -> Result<(), StoreError> {
+    record(tx, clock::wall_millis(), kind, subject, message)
 }

@@ -12,7 +12,6 @@ use super::stream::announce;
 use super::{CatalogError, check_shape};
 use crate::catalog::events;
 use crate::catalog::recovery::Hold;
-use crate::clock;
 use crate::placement::assignment;
 use crate::store::ledger::Tx;
 use crate::store::row;
@@ -84,13 +83,7 @@ pub(crate) fn advance_growth(tx: &mut Tx<'_>, seen: &Stream, next: &Growth) -> R
     announce(tx, CatalogOp::Updated, &stream)?;
     if next.state == GrowthState::Done {
         let message = format!("the stream has grown from {} to {} shards", next.from, stream.shards);
-        events::record(
-            tx,
-            clock::wall_millis(),
-            "shards_added",
-            &format!("{tenant_id}/{namespace}/{name}"),
-            message,
-        )?;
+        events::record_now(tx, "shards_added", &format!("{tenant_id}/{namespace}/{name}"), message)?;
     }
     // Brokers wait only on the feed of assignments, and read the streams again when they see this one.
     let key =
