@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use serde_json::{Value, json};
 
 use crate::harness::{TestApi, stream, with_features};
-use crate::program::{BINARY, Program, Start, wait_for};
+use crate::program::{BINARY, Program, wait_for};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const ASSIGNMENTS: &str = "/v1/shard-assignments/snapshot";
@@ -19,7 +19,7 @@ fn get(program: &Program, token: &str, path: &str) -> Value {
 
 /// A control plane with one placed stream, and its admin token.
 fn seeded(directory: &Path) -> (Program, String) {
-    let program = Program::start(directory, Start::default());
+    let program = Program::start(directory);
     let token = program.bootstrap_and_token("t");
     program.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap();
     program
@@ -59,7 +59,7 @@ fn a_restored_catalog_keeps_its_streams_and_keys_and_no_counter_goes_back() {
     let again = restore(&text, new.path());
     assert!(String::from_utf8_lossy(&again.stderr).contains("already holds a catalog"), "{again:?}");
 
-    let program = Program::start(new.path(), Start::default());
+    let program = Program::start(new.path());
     assert_eq!(get(&program, &token, STREAMS), streams);
     let after = get(&program, &token, ASSIGNMENTS);
     for counter in ["/next_seq", "/items/0/generation"] {

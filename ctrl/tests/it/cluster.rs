@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::harness::{TestApi, call, eventually, stream};
+use crate::harness::{TestApi, assert_fields, call, eventually, stream, stream_with};
 use axum::body::Body;
 use axum::http::Request;
 use felix_control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
 use felix_ctrl::clock;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::Settings;
-use felix_ctrl::store::{MemoryStore, SledStore};
+use felix_ctrl::store::SledStore;
 use serde_json::{Value, json};
 
 const CHANGES: &str = "/v1/shard-assignments/changes";
@@ -20,9 +20,7 @@ async fn next_seq(api: &TestApi, kind: &str) -> u64 {
 }
 
 fn many(name: &str, shards: u32) -> Value {
-    let mut body = stream(name);
-    body["shards"] = json!(shards);
-    body
+    stream_with(name, json!({"shards": shards}))
 }
 
 #[tokio::test]
@@ -35,12 +33,11 @@ async fn with_one_broker_every_shard_is_assigned_to_it_at_once() {
     let all = api.assignments(6).await;
     let generation = &all[0]["generation"];
     for item in &all {
-        assert_eq!(
-            (&item["leader"], &item["generation"], &item["state"]),
-            (&json!("b"), generation, &json!("active"))
+        assert_fields(
+            item,
+            json!({"leader": "b", "generation": generation, "state": "active", "replicas": []}),
         );
         assert!(item["incarnation"].as_u64().unwrap() > 0);
-        assert_eq!(item["replicas"], json!([]));
     }
     // Listed by kind, then shard; the kind is always sent.
     let order: Vec<_> =
@@ -51,7 +48,7 @@ async fn with_one_broker_every_shard_is_assigned_to_it_at_once() {
     );
     assert_eq!((all[2]["routing"].as_str(), all[0].get("routing")), (Some("jump_hash"), None));
     let of = |leader: &str| format!("/v1/shard-assignments?leader={leader}&limit=1000");
-    assert_eq!(api.get(&of("b")).await.json()["items"].as_array().unwrap().len(), 6);
+    assert_eq!(api.get(&of("b")).await.items().len(), 6);
     assert_eq!(api.get(&of("x")).await.json()["items"], json!([]));
     // A broker that registers again keeps its shards at their generation.
     api.register("b", 7_100).await;
@@ -103,10 +100,7 @@ async fn catalog_feeds_give_a_snapshot_and_then_every_change() {
     assert_eq!(seqs, [since, since + 1, since + 2]);
 
     let tenants = api.get("/v1/tenants/changes?since=0").await.json();
-    assert_eq!(
-        (&tenants["items"][0]["tenant_id"], &tenants["items"][0]["op"]),
-        (&json!("t"), &json!("created"))
-    );
+    assert_fields(&tenants["items"][0], json!({"tenant_id": "t", "op": "created"}));
     let namespaces = api.get("/v1/namespaces/changes?since=0").await.json();
     assert_eq!(namespaces["items"][0]["key"], json!({"tenant_id": "t", "namespace": "n"}));
     for bad in ["", "?since=x", "?since=1&wait_ms=x"] {
@@ -118,7 +112,7 @@ async fn catalog_feeds_give_a_snapshot_and_then_every_change() {
 #[tokio::test]
 async fn a_feed_reader_that_fell_too_far_behind_can_detect_it() {
     let settings = Settings { change_retention_rows: 3, changes_limit: 2, ..Settings::default() };
-    let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await;
+    let api = TestApi::with(settings).await;
     let start = next_seq(&api, "streams").await;
     for n in 0..5 {
         api.create_stream(stream(&format!("s{n}"))).await;
@@ -165,10 +159,7 @@ async fn a_waiting_poll_is_answered_by_the_change_and_by_draining() {
 async fn a_broker_registers_beats_drains_and_leaves() {
     let api = TestApi::new().await;
     let registered = api.register("b", 7_000).await.json();
-    assert_eq!(
-        (&registered["heartbeat_interval_ms"], &registered["expiry_timeout_ms"]),
-        (&json!(5000), &json!(15000))
-    );
+    assert_fields(&registered, json!({"heartbeat_interval_ms": 5000, "expiry_timeout_ms": 15000}));
     assert_eq!(registered["node"]["status"]["incarnation"], 1);
     let beat = async |incarnation: u64| {
         api.post("/v1/nodes/b/heartbeat", json!({"incarnation": incarnation, "suspects": ["c"]})).await
@@ -177,20 +168,14 @@ async fn a_broker_registers_beats_drains_and_leaves() {
     assert_eq!((reply.outcome().0, &reply.json()["lifecycle"]), (200, &json!("live")));
     assert_eq!(beat(0).await.outcome(), (409, "conflict".into()));
     let view = api.get("/v1/nodes/b").await.json();
-    assert_eq!(
-        (&view["placement"]["eligible"], &view["placement"]["routable"]),
-        (&json!(true), &json!(true))
-    );
+    assert_fields(&view["placement"], json!({"eligible": true, "routable": true}));
     assert!(view["placement"]["heartbeat_age_ms"].as_u64().unwrap() < 5_000);
 
     let drained = api.send("POST", "/v1/nodes/b/drain", Some(&api.admin), None).await;
     assert_eq!((drained.outcome().0, &drained.json()["status"]["lifecycle"]), (200, &json!("draining")));
     assert_eq!(beat(1).await.json()["lifecycle"], "draining");
     let view = api.get("/v1/nodes/b").await.json();
-    assert_eq!(
-        (&view["placement"]["eligible"], &view["placement"]["reasons"]),
-        (&json!(false), &json!(["draining"]))
-    );
+    assert_fields(&view["placement"], json!({"eligible": false, "reasons": ["draining"]}));
     assert_eq!(api.register("b", 7_000).await.json()["node"]["status"]["lifecycle"], "live");
     assert_eq!(beat(1).await.outcome(), (409, "conflict".into()), "a heartbeat of the registration before");
     assert_eq!(api.register("c", 7_000).await.outcome(), (409, "conflict".into()), "the address is taken");
@@ -214,8 +199,7 @@ async fn nodes_are_listed_by_filter() {
     }
     api.send("POST", "/v1/nodes/c/drain", Some(&api.admin), None).await;
     let ids = async |query: &str| -> Vec<String> {
-        let page = api.get(&format!("/v1/nodes?{query}")).await.json();
-        let items = page["items"].as_array().unwrap().clone();
+        let items = api.get(&format!("/v1/nodes?{query}")).await.items();
         items.iter().map(|item| item["node"]["node_id"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(ids("").await, ["a", "b", "c"]);
@@ -230,9 +214,7 @@ async fn nodes_are_listed_by_filter() {
 async fn a_silent_broker_goes_down_and_its_shards_without_a_log_go_elsewhere() {
     let api = TestApi::new().await;
     api.register("a", 7_000).await;
-    let mut volatile = many("volatile", 2);
-    volatile["durable"] = json!(false);
-    api.create_stream(volatile).await;
+    api.create_stream(stream_with("volatile", json!({"shards": 2, "durable": false}))).await;
     api.create_stream(stream("durable")).await;
     let token = api.plane.ledger.write(felix_ctrl::placement::assignment::take_over).await.unwrap();
     let placed = reconcile::run_pass(&api.plane, token).await.unwrap();

@@ -1,11 +1,10 @@
 //! The durability, replicas and consistency that a request leaves out, and what health says about older defaults.
 
 use felix_control::BASELINE_FEATURES;
-use felix_ctrl::store::ledger::WriteError;
 use felix_ctrl::store::row;
 use serde_json::{Value, json};
 
-use crate::harness::TestApi;
+use crate::harness::{TestApi, assert_fields};
 
 const NAMESPACE: &str = "/v1/tenants/t/namespaces/n";
 const KINDS: [&str; 2] = ["stream", "cache"];
@@ -30,11 +29,7 @@ impl TestApi {
     /// Creates a resource as a release before 0.2.0 stored it, without a record of what was named.
     async fn create_old(&self, kind: &str, name: &str, body: Value) {
         let incarnation = self.create(kind, name, body).await["incarnation"].as_u64().unwrap();
-        let forget = self.plane.ledger.write(move |tx| {
-            tx.delete(row::weak_settings(incarnation));
-            Ok::<_, WriteError>(())
-        });
-        forget.await.unwrap();
+        self.edit_rows(move |tx| tx.delete(row::weak_settings(incarnation))).await;
     }
 
     async fn change(&self, kind: &str, name: &str, body: Value) -> String {
@@ -43,11 +38,9 @@ impl TestApi {
 
     /// The findings about weak settings.
     async fn risks(&self) -> Vec<Value> {
-        let health = self.get("/v1/cluster/health").await.json();
-        let is_risk = |own: &&Value| {
-            ["in_memory", "single_copy", "leader_acks"].iter().any(|code| own["code"] == *code)
-        };
-        health["findings"].as_array().unwrap().iter().filter(is_risk).cloned().collect()
+        let is_risk =
+            |own: &Value| ["in_memory", "single_copy", "leader_acks"].iter().any(|code| own["code"] == *code);
+        self.findings().await.into_iter().filter(is_risk).collect()
     }
 }
 
@@ -119,10 +112,7 @@ async fn health_names_each_weak_setting_until_it_is_fixed_or_named() {
         let risks = api.risks().await;
         assert_eq!(risks.len(), 2, "{risks:?}");
         for (risk, name) in risks.iter().zip([&fixed, &kept]) {
-            assert_eq!(
-                (&risk["code"], &risk["subject"]),
-                (&json!(code), &json!(format!("{kind}:t/n/{name}")))
-            );
+            assert_fields(risk, json!({"code": code, "subject": format!("{kind}:t/n/{name}")}));
             let command = format!("`felix {kind} set {name} --tenant t --namespace n {flag}`");
             assert!(risk["action"].as_str().unwrap().contains(&command), "{risk}");
         }
@@ -135,11 +125,8 @@ async fn health_names_each_weak_setting_until_it_is_fixed_or_named() {
 #[tokio::test]
 async fn a_cluster_restore_names_no_setting() {
     let api = TestApi::new().await;
-    let begin = api.plane.ledger.write(|tx| {
-        tx.put(row::cluster_restore(), &json!({"cluster": "c", "snapshot": "s", "done": {}}));
-        Ok::<_, WriteError>(())
-    });
-    begin.await.unwrap();
+    api.edit_rows(|tx| tx.put(row::cluster_restore(), &json!({"cluster": "c", "snapshot": "s", "done": {}})))
+        .await;
     api.create("stream", "restored", json!({"durable": false})).await;
     assert_eq!(api.risks().await[0]["code"], "in_memory");
 }
@@ -158,11 +145,8 @@ async fn a_compacted_stream_keeps_the_first_claim_of_a_partitioner_and_an_older_
             .clone()
     };
     let unchecked = async || {
-        let health = api.get("/v1/cluster/health").await.json();
-        let findings = health["findings"].as_array().unwrap().iter();
-        Value::from_iter(
-            findings.filter(|own| own["code"] == "keys_unchecked").map(|own| own["subject"].clone()),
-        )
+        let findings = api.findings().await.into_iter().filter(|own| own["code"] == "keys_unchecked");
+        Value::from_iter(findings.map(|own| own["subject"].clone()))
     };
     let compacted = json!({"shards": 4, "cleanup": {"policy": "compact"}});
     register(&BASELINE_FEATURES).await;

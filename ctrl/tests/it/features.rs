@@ -42,11 +42,8 @@ fn has_baseline(reply: &Reply) -> bool {
 
 impl TestApi {
     async fn register_release(&self, node_id: &str, features: &[&str]) -> Reply {
-        self.post(
-            "/v1/nodes",
-            json!({"node_id": node_id, "advertise_addr": "127.0.0.1:9000", "features": features}),
-        )
-        .await
+        let body = json!({"node_id": node_id, "advertise_addr": "127.0.0.1:9000", "features": features});
+        self.post("/v1/nodes", body).await
     }
 
     async fn feature_state(&self, feature: &str) -> Value {
@@ -59,24 +56,15 @@ impl TestApi {
         self.post(&format!("/v1/fleet/features/{feature}/finalize"), json!({})).await
     }
 
-    /// The `field` of each item in the list at `path` whose `key` is `value`.
-    async fn select(&self, path: &str, list: &str, (key, value): (&str, &str), field: &str) -> Vec<Value> {
-        let all = self.get(path).await.json();
-        all[list]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|item| item[key] == value)
-            .map(|item| item[field].clone())
-            .collect()
-    }
-
     async fn upgrade_events(&self) -> usize {
-        self.select("/v1/cluster/events", "items", ("kind", "features_enabled"), "message").await.len()
+        let events = self.get("/v1/cluster/events").await.items();
+        events.iter().filter(|event| event["kind"] == "features_enabled").count()
     }
 
     async fn outdated_brokers(&self) -> Vec<Value> {
-        self.select("/v1/cluster/health", "findings", ("code", "features_pending"), "subject").await
+        let pending =
+            self.findings().await.into_iter().filter(|finding| finding["code"] == "features_pending");
+        pending.map(|finding| finding["subject"].clone()).collect()
     }
 
     async fn balances(&self) -> bool {
@@ -88,7 +76,7 @@ impl TestApi {
 async fn a_new_cluster_needs_no_step() {
     let api = TestApi::new().await;
     let refused = api.register_release("old", OUTDATED).await;
-    assert!(refused.status == 409 && refused.json()["message"].as_str().unwrap().contains("cache_versions"));
+    assert!(refused.status == 409 && refused.message().contains("cache_versions"));
     assert!(has_baseline(&api.register("a", 7_000).await));
     assert_eq!(api.feature_state("formats_0_2").await, "enabled");
     assert_eq!(api.feature_state("publisher_principal").await, "optional");

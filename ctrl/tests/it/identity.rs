@@ -111,7 +111,7 @@ async fn another_brokers_volume_cannot_stand_in_for_a_lost_one() {
     api.register_as(json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity})).await;
     assert_eq!(outcome(&api, 1, &["v"]).await, "live");
     let swapped = async || join(&api, 1, &["w"], json!({"lost_volumes": ["v"]})).await;
-    assert!(swapped().await.json()["message"].as_str().unwrap().contains("belongs to node c, not b"));
+    assert!(swapped().await.message().contains("belongs to node c, not b"));
     api.post("/v1/nodes/c/deregister", json!({})).await;
     assert_eq!(swapped().await.status, 200);
 }
@@ -128,11 +128,7 @@ async fn logs_without_a_cluster_id_are_recognized_by_their_incarnation() {
     // A deletion as an older release stored it.
     home.delete("/v1/tenants/t/namespaces/n/streams/s").await;
     let key = felix_ctrl::store::row::tombstone(entry["incarnation"].as_u64().unwrap());
-    let erase = home.plane.ledger.write(move |tx| {
-        tx.delete(key.clone());
-        Ok::<_, felix_ctrl::store::ledger::WriteError>(())
-    });
-    erase.await.unwrap();
+    home.edit_rows(move |tx| tx.delete(key.clone())).await;
     assert_eq!(join(&home, 2, &["v"], logs).await.status, 200);
     assert_eq!(report(&home, "b", &entry, &[0]).await, 1);
 }

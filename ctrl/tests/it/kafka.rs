@@ -1,20 +1,17 @@
 //! What the control plane does for Kafka listeners: broker ids, the groups cache and topic changes.
 
-use std::sync::Arc;
-
 use felix_ctrl::process::plane::Settings;
-use felix_ctrl::store::{MemoryStore, row};
+use felix_ctrl::store::row;
 use serde_json::{Value, json};
 
-use crate::harness::{Reply, TestApi, stream};
+use crate::harness::{Reply, TestApi, merged, stream_with};
 
 const GROUPS: &str = "/v1/tenants/t/namespaces/__kafka/caches/groups";
 const TOPIC: &str = "/v1/tenants/t/namespaces/n/streams/s";
 
 impl TestApi {
     async fn with_kafka_admin() -> TestApi {
-        TestApi::over(Arc::new(MemoryStore::default()), Settings { kafka_admin: true, ..Settings::default() })
-            .await
+        TestApi::with(Settings { kafka_admin: true, ..Settings::default() }).await
     }
 
     async fn register_kafka(&self, node: &str, port: u16) -> Reply {
@@ -30,11 +27,10 @@ impl TestApi {
     /// Creates the topic `n.s`, unless `fields` says otherwise.
     async fn change_topic(&self, fields: Value) -> Reply {
         let token = self.client_token("t", "stream.manage:stream:t/*/*").await;
-        let mut body = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": token,
+        let body = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": token,
             "change": {"create": {"shards": 2, "retention": {"max_size_bytes": 1000}}}});
-        body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         let node = self.token("t", &["node.manage:node:b"]).await;
-        self.send("POST", "/v1/nodes/b/kafka/topics", Some(&node), Some(body)).await
+        self.send("POST", "/v1/nodes/b/kafka/topics", Some(&node), Some(merged(body, &fields))).await
     }
 
     async fn limit_streams(&self, streams: u32) {
@@ -49,7 +45,7 @@ async fn two_kafka_brokers_cannot_share_a_broker_id() {
     assert_eq!(api.register_kafka("broker-698098", 7_000).await.status, 200);
     assert_eq!(api.register_kafka("broker-698098", 7_000).await.status, 200);
     let second = api.register_kafka("broker-870216", 7_001).await;
-    assert!(second.status == 409 && second.json()["message"].as_str().unwrap().contains("broker-698098"));
+    assert!(second.status == 409 && second.message().contains("broker-698098"));
 }
 
 #[tokio::test]
@@ -83,9 +79,8 @@ async fn a_topic_is_created_altered_and_deleted_in_the_clients_name() {
     assert_eq!(api.get(TOPIC).await.status, 404);
     assert_eq!(api.change_topic(json!({})).await.json()["replication_factor"], 1);
     assert_eq!(api.change_topic(json!({})).await.status, 409);
-    let audit = api.get("/v1/audit").await.json();
-    let entry =
-        audit["items"].as_array().unwrap().iter().find(|entry| entry["object"] == "+stream t/n/s").unwrap();
+    let audit = api.get("/v1/audit").await.items();
+    let entry = audit.iter().find(|entry| entry["object"] == "+stream t/n/s").unwrap();
     assert_eq!((&entry["actor"], &entry["tenant_id"]), (&json!("t/tester"), &json!("t")));
 
     let alter =
@@ -102,9 +97,7 @@ async fn a_topic_is_created_altered_and_deleted_in_the_clients_name() {
 async fn each_refusal_of_a_topic_change_has_its_own_status() {
     assert_eq!(TestApi::new().await.change_topic(json!({})).await.outcome(), (412, "not_enabled".into()));
     let api = TestApi::with_kafka_admin().await;
-    let mut in_memory = stream("memory");
-    in_memory["durable"] = json!(false);
-    api.create_stream(in_memory).await;
+    api.create_stream(stream_with("memory", json!({"durable": false}))).await;
     api.limit_streams(1).await;
     api.bootstrap_tenant("u").await;
     for (fields, status) in [

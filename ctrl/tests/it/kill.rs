@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::program::{Program, Start};
+use crate::program::Program;
 use felix_harness::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -162,7 +162,7 @@ fn kills_during_writes_lose_nothing_acknowledged() {
     eprintln!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let folder = tempfile::tempdir().unwrap();
-    let mut program = Program::start(folder.path(), Start::default());
+    let mut program = Program::start(folder.path());
     let token = program.bootstrap_and_token("t");
     assert_eq!(program.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap().0, 201);
     let node = crate::harness::with_features(json!({"node_id": "b", "advertise_addr": "127.0.0.1:1"}));
@@ -196,7 +196,7 @@ fn kills_during_writes_lose_nothing_acknowledged() {
         program.server.kill();
         drop(program);
 
-        program = Program::start(folder.path(), Start::default());
+        program = Program::start(folder.path());
         let found = consistent_streams(&program, &token, run);
         for model in &mut models {
             in_doubt.fetch_add(u64::from(model.doubt.is_some()), Ordering::Relaxed);

@@ -6,11 +6,10 @@ use std::time::Duration;
 use felix_ctrl::clock;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::Settings;
-use felix_ctrl::store::MemoryStore;
 use felix_ctrl::store::ledger::{WRITE_LOCK_WAIT_MAX, WriteError};
 use serde_json::json;
 
-use crate::harness::{TestApi, eventually, stream};
+use crate::harness::{TestApi, eventually, stream, stream_with};
 
 #[tokio::test]
 async fn placement_starts_after_the_store_was_busy() {
@@ -43,12 +42,10 @@ async fn an_order_right_after_the_start_waits_for_the_brokers_reports() {
 #[tokio::test]
 async fn all_shards_that_never_had_a_log_fail_over_without_waiting_for_the_timer() {
     let settings = Settings { reconcile_interval: Duration::from_secs(3_600), ..Settings::default() };
-    let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await;
+    let api = TestApi::with(settings).await;
     api.start_loops();
     api.register("a", 7_000).await;
-    let mut volatile = stream("volatile");
-    (volatile["shards"], volatile["durable"]) = (json!(400), json!(false));
-    api.create_stream(volatile).await;
+    api.create_stream(stream_with("volatile", json!({"shards": 400, "durable": false}))).await;
     api.create_stream(stream("once-durable")).await;
     api.assignments(401).await;
     let path = "/v1/tenants/t/namespaces/n/streams/once-durable";

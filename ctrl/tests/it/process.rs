@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::program::{BINARY, Program, Start, wait_for};
+use crate::program::{BINARY, Program, wait_for};
 use felix_harness::Signal;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 #[test]
 fn it_starts_on_free_ports_and_reports_them() {
     let folder = tempfile::tempdir().unwrap();
-    let mut program = Program::start(folder.path(), Start::default());
+    let mut program = Program::start(folder.path());
     let ready_file = folder.path().join("ready.json");
     let mode = {
         use std::os::unix::fs::PermissionsExt;
@@ -40,7 +40,7 @@ fn it_starts_on_free_ports_and_reports_them() {
 #[test]
 fn a_catalog_is_found_again_and_a_second_process_is_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let mut first = Program::start(folder.path(), Start::default());
+    let mut first = Program::start(folder.path());
     let token = first.bootstrap_and_token("t");
     let created = first.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap();
     assert_eq!(created.0, 201);
@@ -52,7 +52,7 @@ fn a_catalog_is_found_again_and_a_second_process_is_refused() {
     assert!(!second.status.success());
     assert!(String::from_utf8_lossy(&second.stderr).contains("in use"), "{second:?}");
     assert!(first.terminate(DEADLINE).success());
-    let again = Program::start(folder.path(), Start::default());
+    let again = Program::start(folder.path());
     let found = again.get("controlplane_url", "/v1/tenants/t/namespaces", &token).unwrap();
     assert_eq!((found.0, &found.1["items"][0]["namespace"]), (200, &json!("n")));
 }
@@ -60,7 +60,7 @@ fn a_catalog_is_found_again_and_a_second_process_is_refused() {
 #[test]
 fn a_signal_answers_waiting_polls_and_ends_within_the_budget() {
     let folder = tempfile::tempdir().unwrap();
-    let mut program = Program::start(folder.path(), Start::default());
+    let mut program = Program::start(folder.path());
     let token = program.bootstrap_and_token("t");
     let snapshot = program.get("controlplane_url", "/v1/shard-assignments/snapshot", &token).unwrap().1;
     let since = snapshot["next_seq"].as_u64().unwrap();
@@ -88,8 +88,7 @@ fn a_signal_answers_waiting_polls_and_ends_within_the_budget() {
 #[test]
 fn a_second_signal_ends_it_at_once() {
     let folder = tempfile::tempdir().unwrap();
-    let slow = Start { environment: &[("FELIX_SHUTDOWN_PREDRAIN_MS", "600000")] };
-    let mut program = Program::start(folder.path(), slow);
+    let mut program = Program::start_with(folder.path(), &[("FELIX_SHUTDOWN_PREDRAIN_MS", "600000")]);
     program.server.signal(Signal::TERM);
     wait_for("readiness to go", || {
         program.get("metrics_url", "/ready", "").is_ok_and(|(status, _)| status == 503)
@@ -101,7 +100,7 @@ fn a_second_signal_ends_it_at_once() {
 #[test]
 fn hostile_bytes_close_their_own_connection_only() {
     let folder = tempfile::tempdir().unwrap();
-    let program = Program::start(folder.path(), Start::default());
+    let program = Program::start(folder.path());
     let long_head = format!("GET / HTTP/1.1\r\nx: {}\r\n\r\n", "y".repeat(1 << 20));
     for bytes in [&b"\x00\xff\x80garbage\r\n\r\n"[..], b"GET / HTTP/9.9\r\n\r\n", long_head.as_bytes()] {
         let mut stream = TcpStream::connect(program.address("controlplane_url")).unwrap();
@@ -119,7 +118,7 @@ fn hostile_bytes_close_their_own_connection_only() {
 #[test]
 fn a_request_that_is_refused_before_its_body_arrives_keeps_its_connection() {
     let directory = tempfile::tempdir().unwrap();
-    let program = Program::start(directory.path(), Start::default());
+    let program = Program::start(directory.path());
     let mut stream = TcpStream::connect(program.address("controlplane_url")).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     stream.write_all(b"POST /v1/nodes/b/load HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\n").unwrap();

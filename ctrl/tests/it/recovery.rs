@@ -3,7 +3,7 @@
 use felix_control::TIER_REVISION;
 use serde_json::{Value, json};
 
-use crate::harness::{TestApi, stream};
+use crate::harness::{TestApi, stream_with};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const CONFIRM: &str = "/v1/cluster/recovery/confirm";
@@ -21,8 +21,7 @@ async fn tier_orders(api: &TestApi) -> Value {
 async fn tiered() -> TestApi {
     let api = TestApi::new().await;
     tier_orders(&api).await;
-    let mut body = stream("s");
-    body["tier"] = json!({"store": "default", "retention": {"max_age_seconds": 60}});
+    let body = stream_with("s", json!({"tier": {"store": "default", "retention": {"max_age_seconds": 60}}}));
     assert_eq!(api.create_stream(body).await.status, 201);
     api
 }

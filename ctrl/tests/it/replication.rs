@@ -6,10 +6,10 @@ use axum::body::Body;
 use axum::http::Request;
 use felix_ctrl::catalog::backup;
 use felix_ctrl::process::plane::Settings;
-use felix_ctrl::store::{MemoryStore, SledStore};
+use felix_ctrl::store::SledStore;
 use serde_json::{Value, json};
 
-use crate::harness::{TestApi, call, eventually, stream};
+use crate::harness::{TestApi, call, eventually, stream_with};
 
 /// The names are hex, so they double as process and replica ids.
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -17,9 +17,7 @@ const STREAM: &str = "/v1/tenants/t/namespaces/n/streams/q";
 const FINALIZE: &str = "/v1/fleet/features/replication/finalize";
 
 fn quorum_stream(name: &str) -> Value {
-    let mut body = stream(name);
-    (body["shards"], body["replication_factor"], body["consistency"]) = (json!(6), json!(3), json!("Quorum"));
-    body
+    stream_with(name, json!({"shards": 6, "replication_factor": 3, "consistency": "Quorum"}))
 }
 
 impl TestApi {
@@ -67,7 +65,7 @@ impl TestApi {
 async fn a_dead_broker_loses_its_leaderships_and_health_shows_it() {
     // So short a feed makes the supervisor reload from snapshots too.
     let settings = Settings { change_retention_rows: 4, ..Settings::default() };
-    let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await.with_peers().await;
+    let api = TestApi::with(settings).await.with_peers().await;
     let created = api.create_stream(quorum_stream("q")).await.json();
     assert_eq!((&created["copies"], created.get("warnings")), (&json!(3), None));
     assert_eq!(api.settle(&ALL, &[]).await["max_lag"], 7);
@@ -114,8 +112,7 @@ async fn durable_streams_need_a_broker_with_a_disk() {
         assert_eq!(api.register_as(body).await.status, 200);
     };
     register("a", 7_000, false).await;
-    let mut body = stream("d");
-    (body["durable"], body["shards"]) = (json!(true), json!(6));
+    let body = stream_with("d", json!({"durable": true, "shards": 6}));
     let refused = api.create_stream(body.clone()).await;
     assert!(refused.status == 409 && refused.json().to_string().contains("memory_only"));
     register("b", 7_001, true).await;

@@ -1,6 +1,8 @@
 //! Tenants, namespaces, streams and caches over HTTP: the behavior that a CLI relies on.
 
-use crate::harness::{TestApi, call, stream};
+use crate::harness::{TestApi, assert_fields, call, stream, stream_with};
+use axum::body::Body;
+use axum::http::Request;
 use serde_json::{Value, json};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
@@ -10,12 +12,8 @@ const CACHES: &str = "/v1/tenants/t/namespaces/n/caches";
 async fn compression_is_one_of_three_and_none_is_not_stored() {
     let (api, path) = (TestApi::new().await, format!("{STREAMS}/s"));
     let with = |compression: &str| json!({"compression": compression});
-    let create = async |compression: &str| {
-        let mut body = stream("s");
-        body["compression"] = compression.into();
-        api.create_stream(body).await
-    };
-    assert!(create("gzip").await.json()["message"].as_str().unwrap().contains("`none`, `lz4`, `zstd`"));
+    let create = async |compression: &str| api.create_stream(stream_with("s", with(compression))).await;
+    assert!(create("gzip").await.message().contains("`none`, `lz4`, `zstd`"));
     let created = create("none").await;
     assert_eq!((created.status.as_u16(), created.json().get("compression")), (201, None));
     assert_eq!(api.patch(&path, with("lz4")).await.json()["compression"], "lz4");
@@ -31,8 +29,7 @@ async fn a_repeated_create_is_200_and_a_differing_one_409() {
     let second = api.create_stream(stream("s")).await;
     assert_eq!(second.outcome(), (200, String::new()));
     assert_eq!(first.json(), second.json());
-    let mut differing = stream("s");
-    differing["shards"] = json!(2);
+    let differing = stream_with("s", json!({"shards": 2}));
     assert_eq!(api.create_stream(differing).await.outcome(), (409, "conflict".into()));
 
     let cache = json!({"cache": "c", "display_name": "C"});
@@ -80,45 +77,35 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
     let patched = api.patch(&format!("{STREAMS}/none"), json!({"durable": false})).await;
     assert_eq!(patched.outcome(), (404, "not_found".into()));
     let mut bad: Vec<Value> = ["a/b", "", "..", &"x".repeat(250)].map(stream).into();
-    for (member, value) in [
-        ("shards", json!(0)),
-        ("shards", json!(-1)),
-        ("kind", json!("Topic")),
-        ("retention", json!({"max_age_seconds": 0})),
-        ("retention", Value::Null),
-        ("region", json!("")),
-        ("durable", json!("yes")),
-    ] {
-        let mut body = stream("s");
-        body[member] = value;
-        bad.push(body);
-    }
-    bad.push(json!({"shards": 1}));
-    bad.push(json!([]));
+    let bad_settings = [
+        json!({"shards": 0}),
+        json!({"shards": -1}),
+        json!({"kind": "Topic"}),
+        json!({"retention": {"max_age_seconds": 0}}),
+        json!({"retention": null}),
+        json!({"region": ""}),
+        json!({"durable": "yes"}),
+    ];
+    bad.extend(bad_settings.map(|settings| stream_with("s", settings)));
+    bad.extend([json!({"shards": 1}), json!([])]);
     for body in bad {
-        assert_eq!(
-            api.create_stream(body.clone()).await.outcome(),
-            (400, "validation_error".into()),
-            "{body}"
-        );
+        let refused = api.create_stream(body.clone()).await;
+        assert_eq!(refused.outcome(), (400, "validation_error".into()), "{body}");
     }
-    let none: Vec<Value> = api.get(STREAMS).await.json()["items"].as_array().unwrap().clone();
-    assert_eq!(none, Vec::<Value>::new());
+    assert_eq!(api.get(STREAMS).await.json()["items"], json!([]));
 }
 
 #[tokio::test]
 async fn defaults_are_returned() {
     let api = TestApi::new().await;
-    let mut body = stream("s");
-    body["retention"] = json!({"max_age_seconds": 60});
+    let body = stream_with("s", json!({"retention": {"max_age_seconds": 60}}));
     let creation = api.create_stream(body).await;
     assert_eq!(creation.outcome().0, 201);
     let creation = creation.json();
     assert_eq!((&creation["replication_factor"], &creation["routing"]), (&json!(1), &json!("jump_hash")));
     assert_eq!(creation["retention"], json!({"max_age_seconds": 60, "max_size_bytes": null}));
     assert!(creation.get("region").is_none(), "unset members are left out");
-    let mut modulo = stream("m");
-    modulo["routing"] = json!("modulo");
+    let modulo = stream_with("m", json!({"routing": "modulo"}));
     assert!(api.create_stream(modulo).await.json().get("routing").is_none());
 }
 
@@ -233,16 +220,12 @@ async fn a_batch_is_created_whole_or_not_at_all() {
     let creation = api.post(path, both.clone()).await;
     assert_eq!(creation.outcome().0, 201);
     let body = creation.json();
-    assert_eq!(
-        (&body["streams"][1]["status"], &body["streams"][1]["stream"]),
-        (&json!("created"), &json!("b"))
-    );
+    assert_fields(&body["streams"][1], json!({"status": "created", "stream": "b"}));
     assert_eq!(body["caches"][0]["status"], "created");
     let again = api.post(path, both).await;
     assert_eq!((again.outcome().0, &again.json()["streams"][0]["status"]), (200, &json!("unchanged")));
 
-    let mut differing = stream("a");
-    differing["shards"] = json!(7);
+    let differing = stream_with("a", json!({"shards": 7}));
     let refused = api.post(path, json!({"streams": [stream("new"), differing]})).await;
     assert_eq!(refused.outcome(), (409, "conflict".into()));
     assert_eq!(api.get(&format!("{STREAMS}/new")).await.status, 404, "nothing of it was written");
@@ -271,8 +254,6 @@ async fn a_deleted_tenant_takes_its_tokens_along() {
 
 #[tokio::test]
 async fn bodies_and_methods_outside_the_rules_get_the_same_form_of_refusal() {
-    use axum::body::Body;
-    use axum::http::Request;
     let api = TestApi::new().await;
     let bearer = format!("Bearer {}", api.admin);
     let post = |bytes: Vec<u8>| {
@@ -296,8 +277,6 @@ async fn bodies_and_methods_outside_the_rules_get_the_same_form_of_refusal() {
 
 #[tokio::test]
 async fn a_request_id_is_taken_over_and_comes_back() {
-    use axum::body::Body;
-    use axum::http::Request;
     let api = TestApi::new().await;
     let request = Request::get("/v1/tenants").header("x-request-id", "my-id-7").body(Body::empty()).unwrap();
     let reply = call(&api.public, request).await;

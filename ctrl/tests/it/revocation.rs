@@ -8,7 +8,6 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::Request;
 use felix_ctrl::process::plane::{ControlPlane, Settings};
-use felix_ctrl::store::ledger::WriteError;
 use felix_ctrl::store::{MemoryStore, row};
 use hyper::body::Frame;
 use serde_json::json;
@@ -77,9 +76,7 @@ async fn a_tenant_that_an_older_release_deleted_is_found_in_the_audit_log() {
         entries.contains("DELETE")
     };
     assert!(!sees_deletion().await);
-    let ledger = &api.plane.ledger;
-    let forget = ledger.write(|tx| tx.delete_under(&row::tenant_deletion("")).map_err(WriteError::from));
-    forget.await.unwrap();
+    api.edit_rows(|tx| tx.delete_under(&row::tenant_deletion("")).unwrap()).await;
     assert!(sees_deletion().await);
     ControlPlane::open(store, Settings::default()).unwrap();
     assert!(!sees_deletion().await);

@@ -30,6 +30,12 @@ fn route(
     Route { method, path, body, rights, others }
 }
 
+impl std::fmt::Display for Route {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {}", self.method, self.path)
+    }
+}
+
 const CLUSTER_TENANTS: &[&str] = &["tenant.manage:cluster:*"];
 const NO_CLUSTER: &[&str] = &["tenant.manage:tenant:t", "node.manage:cluster:*", "node.view:cluster:*"];
 const VIEW: &[&str] = &["node.view:cluster:*"];
@@ -89,6 +95,7 @@ fn tenant_routes() -> Vec<Route> {
     let policy = Some(json!({"subject": "role:r", "object": "stream:t/n/s", "action": "stream.publish"}));
     let grouping = Some(json!({"user": "p", "role": "role:r"}));
     let delegation = Some(json!({"grant_type": "x", "subject_token": "x"}));
+    let batch = Some(json!({"streams": [stream("s")]}));
     let no_rbac: &[&str] = &["tenant.manage:tenant:t", "token.delegate:tenant:t"];
     let no_policy: &[&str] = &["rbac.view:tenant:t", "rbac.policy.manage:namespace:t/other"];
     vec![
@@ -114,13 +121,7 @@ fn tenant_routes() -> Vec<Route> {
         route("GET", c, None, CACHE, NO_CACHE),
         route("PATCH", c, Some(json!({})), CACHE, NO_CACHE),
         route("DELETE", c, None, CACHE, NO_CACHE),
-        route(
-            "POST",
-            "/v1/tenants/t/namespaces/n/resources",
-            Some(json!({"streams": [stream("s")]})),
-            STREAM,
-            NO_STREAM,
-        ),
+        route("POST", "/v1/tenants/t/namespaces/n/resources", batch, STREAM, NO_STREAM),
     ]
     .into_iter()
     .chain(backup_routes())
@@ -129,27 +130,16 @@ fn tenant_routes() -> Vec<Route> {
 
 fn backup_routes() -> Vec<Route> {
     let backup = "/v1/tenants/t/namespaces/n/streams/s/backups/b";
+    let of_stream = |method, path, body| route(method, path, body, STREAM, NO_STREAM);
     vec![
-        route("GET", "/v1/tenants/t/namespaces/n/streams/s/backups", None, STREAM, NO_STREAM),
-        route("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None, STREAM, NO_STREAM),
-        route("PUT", backup, Some(json!({"shards": []})), STREAM, NO_STREAM),
-        route("DELETE", backup, None, STREAM, NO_STREAM),
-        route(
-            "GET",
-            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0?until=1",
-            None,
-            STREAM,
-            NO_STREAM,
-        ),
-        route(
-            "POST",
-            "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0/repair?until=1",
-            None,
-            STREAM,
-            NO_STREAM,
-        ),
-        route("POST", "/v1/tenants/t/namespaces/n/streams/s/history/abandon", None, STREAM, NO_STREAM),
-        route("POST", "/v1/tenants/t/namespaces/n/streams/s/history/move?store=x", None, STREAM, NO_STREAM),
+        of_stream("GET", "/v1/tenants/t/namespaces/n/streams/s/backups", None),
+        of_stream("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0", None),
+        of_stream("PUT", backup, Some(json!({"shards": []}))),
+        of_stream("DELETE", backup, None),
+        of_stream("GET", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0?until=1", None),
+        of_stream("POST", "/v1/tenants/t/namespaces/n/streams/s/backups/b/shards/0/repair?until=1", None),
+        of_stream("POST", "/v1/tenants/t/namespaces/n/streams/s/history/abandon", None),
+        of_stream("POST", "/v1/tenants/t/namespaces/n/streams/s/history/move?store=x", None),
         route("POST", "/v1/tenants/t/kafka/groups", None, &["cache.manage:cache:t/*/*"], NO_CACHE),
     ]
 }
@@ -231,17 +221,12 @@ fn cluster_routes() -> Vec<Route> {
 /// Routes for the administrators of tenant `t` and for the cluster's operators.
 fn load_routes() -> Vec<Route> {
     let report = json!({"process": "1", "seq": 0, "cores": [], "shards": [], "removed": []});
+    let routes = json!({"process": "0000000000000001", "next_seq": 1});
     let pin = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0});
     vec![
         route("GET", "/v1/nodes/b/sync", None, VIEW, NO_VIEW),
         route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
-        route(
-            "POST",
-            "/v1/nodes/b/routes",
-            Some(json!({"process": "0000000000000001", "next_seq": 1})),
-            NODE,
-            NO_NODE,
-        ),
+        route("POST", "/v1/nodes/b/routes", Some(routes), NODE, NO_NODE),
         route("GET", "/v1/cluster/load", None, LOAD, NO_LOAD),
         route("GET", "/v1/cluster/load/history", None, VIEW, NO_VIEW),
         route("POST", "/v1/nodes/b/tiers", Some(json!({})), NODE, NO_NODE),
@@ -260,19 +245,14 @@ fn load_routes() -> Vec<Route> {
 
 fn kafka_routes() -> Vec<Route> {
     let topic = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": "x", "change": "delete"});
+    let login = json!({"tenant_id": "t", "key": "a.b"});
     let claim =
         json!({"tenant_id": "t", "namespace": "n", "stream": "s", "incarnation": 1, "partitioners": []});
     vec![
         route("POST", "/v1/nodes/b/kafka/groups", Some(json!({"tenant_id": "t"})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/kafka/topics", Some(topic), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/partitioners", Some(claim), NODE, NO_NODE),
-        route(
-            "POST",
-            "/v1/nodes/b/kafka/logins",
-            Some(json!({"tenant_id": "t", "key": "a.b"})),
-            NODE,
-            NO_NODE,
-        ),
+        route("POST", "/v1/nodes/b/kafka/logins", Some(login), NODE, NO_NODE),
     ]
 }
 
@@ -349,7 +329,7 @@ async fn the_matrix_covers_every_route_of_the_published_document() {
     let published: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert!(document == published, "replace docs/openapi.json with the response of GET /v1/openapi.json");
     let routes = [tenant_routes(), cluster_routes(), exchange_routes()].into_iter().flatten();
-    let mut covered: Vec<String> = routes.map(|route| format!("{} {}", route.method, route.path)).collect();
+    let mut covered: Vec<String> = routes.map(|route| route.to_string()).collect();
     covered.extend(OPEN.iter().chain([&ANY_TOKEN]).map(ToString::to_string));
     for (path, operations) in document["paths"].as_object().unwrap() {
         for method in operations.as_object().unwrap().keys() {
@@ -386,25 +366,15 @@ async fn call_route(api: &TestApi, route: &Route, token: Option<&str>) -> (u16, 
 async fn each_right_of_the_table_opens_its_routes_and_no_other_does() {
     let api = TestApi::new().await;
     for route in tenant_routes().iter().chain(&cluster_routes()) {
-        let name = format!("{} {}", route.method, route.path);
-        for &other in route.others {
-            let token = api.token("t", &[other]).await;
-            assert_eq!(
-                call_route(&api, route, Some(&token)).await,
-                (403, "forbidden".into()),
-                "{name} with {other}"
-            );
+        for permissions in route.others.chunks(1).chain([&[][..]]) {
+            let token = api.token("t", permissions).await;
+            let outcome = call_route(&api, route, Some(&token)).await;
+            assert_eq!(outcome, (403, "forbidden".into()), "{route} with {permissions:?}");
         }
-        let nothing = api.token("t", &[]).await;
-        assert_eq!(
-            call_route(&api, route, Some(&nothing)).await,
-            (403, "forbidden".into()),
-            "{name} with nothing"
-        );
         for &right in route.rights {
             let token = api.token("t", &Vec::from_iter(right.split(' '))).await;
             let (status, _) = call_route(&api, route, Some(&token)).await;
-            assert!(!matches!(status, 401 | 403 | 400 | 405 | 500), "{name} with {right}: {status}");
+            assert!(!matches!(status, 401 | 403 | 400 | 405 | 500), "{route} with {right}: {status}");
         }
     }
 }
@@ -448,14 +418,13 @@ async fn without_a_valid_token_every_route_replies_alike() {
     let (method, path) = ANY_TOKEN.split_once(' ').unwrap();
     for route in tenant_routes().iter().chain(&cluster_routes()).chain([&route(method, path, None, &[], &[])])
     {
-        let name = format!("{} {}", route.method, route.path);
         let missing = api.send(route.method, route.path, None, route.body.clone()).await;
-        assert_eq!(missing.outcome(), (401, "unauthorized".into()), "{name}");
+        assert_eq!(missing.outcome(), (401, "unauthorized".into()), "{route}");
         assert_eq!(missing.headers["www-authenticate"], "Bearer");
         for (what, token) in &bad {
             let refused = api.send(route.method, route.path, Some(token), route.body.clone()).await;
-            assert_eq!(refused.outcome(), (401, "unauthorized".into()), "{name} with {what}");
-            assert_eq!(refused.json()["message"], missing.json()["message"], "{name} with {what}");
+            assert_eq!(refused.outcome(), (401, "unauthorized".into()), "{route} with {what}");
+            assert_eq!(refused.json()["message"], missing.json()["message"], "{route} with {what}");
         }
     }
 }
@@ -468,12 +437,7 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
         ["tenant.manage:tenant:u", "tenant.manage:cluster:*", "node.view:cluster:*", "node.manage:cluster:*"];
     let other = api.token("u", &all).await;
     for route in tenant_routes() {
-        assert_eq!(
-            call_route(&api, &route, Some(&other)).await,
-            (401, "unauthorized".into()),
-            "{}",
-            route.path
-        );
+        assert_eq!(call_route(&api, &route, Some(&other)).await, (401, "unauthorized".into()), "{route}");
     }
     let permissions = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
     let tenant_token = api.token("u", &permissions).await;
@@ -482,16 +446,10 @@ async fn a_token_of_another_tenant_opens_cluster_routes_only() {
     assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
         if !["/v1/audit", "/v1/cluster/load", "/v1/stores"].contains(&route.path) {
-            assert_eq!(
-                call_route(&api, &route, Some(&tenant_token)).await.0,
-                403,
-                "{} {}",
-                route.method,
-                route.path
-            );
+            assert_eq!(call_route(&api, &route, Some(&tenant_token)).await.0, 403, "{route}");
         }
         let (status, _) = call_route(&api, &route, Some(&other)).await;
-        assert!(!matches!(status, 401 | 403), "{} {}: {status}", route.method, route.path);
+        assert!(!matches!(status, 401 | 403), "{route}: {status}");
     }
 }
 

@@ -1,14 +1,11 @@
 //! Cluster-wide settings, with the test acting as the brokers.
 
-use std::sync::Arc;
-
 use felix_ctrl::access::vault::Vault;
 use felix_ctrl::process::plane::Settings;
-use felix_ctrl::store::ledger::WriteError;
-use felix_ctrl::store::{MemoryStore, row};
+use felix_ctrl::store::row;
 use serde_json::{Value, json};
 
-use crate::harness::{Reply, TestApi, stream};
+use crate::harness::{Reply, TestApi, stream, stream_with};
 
 const PATH: &str = "/v1/cluster/settings";
 const SECRET: &str = "hunter2";
@@ -33,7 +30,7 @@ impl TestApi {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "k".repeat(32)).unwrap();
         let settings = Settings { vault: Vault::read(Some(file.path())).unwrap(), ..Settings::default() };
-        TestApi::over(Arc::new(MemoryStore::default()), settings).await
+        TestApi::with(settings).await
     }
 
     async fn set(&self, settings: Value) -> Reply {
@@ -113,11 +110,7 @@ async fn the_golden_row_opens_with_its_secrets() {
     let golden: Value = serde_json::from_str(include_str!("../golden/cluster-settings.json")).unwrap();
     let revision = golden["stores_revision"].clone();
     let stored = TestApi::with_store_key().await;
-    let write = stored.plane.ledger.write(move |tx| {
-        tx.put(b"cluster\0settings".to_vec(), &golden);
-        Ok::<_, WriteError>(())
-    });
-    write.await.unwrap();
+    stored.edit_rows(move |tx| tx.put(b"cluster\0settings".to_vec(), &golden)).await;
     assert_eq!(stored.get(PATH).await.json()["items"], current.get(PATH).await.json()["items"]);
     assert_eq!(stored.plane.cluster_settings().unwrap().idp.proxy, Some(proxy));
     let stores = stored.stores_for_broker().await;
@@ -141,8 +134,7 @@ async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it()
     let new = api.stores_for_broker().await["revision"].clone();
     assert_eq!(api.report_id(&new, "two").await, "two");
 
-    let mut tiered = stream("s");
-    tiered["tier"] = json!({"store": "far"});
+    let tiered = stream_with("s", json!({"tier": {"store": "far"}}));
     assert_eq!(api.create_stream(tiered).await.status, 201);
     assert_refused(&api.set(bucket(third, SECRET)).await, 409, "move-history");
     assert_refused(&api.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
@@ -159,11 +151,7 @@ async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it()
 #[tokio::test(start_paused = true)]
 async fn a_default_store_lifts_an_older_streams_retention_only_by_force_and_a_new_stream_shows_its_tier() {
     let api = TestApi::new().await;
-    let limited = |name| {
-        let mut body = stream(name);
-        body["retention"] = json!({"max_age_seconds": 10});
-        body
-    };
+    let limited = |name| stream_with(name, json!({"retention": {"max_age_seconds": 10}}));
     assert_eq!(api.set(json!({"backup_dir": "/b"})).await.status, 200);
     assert_eq!(api.create_stream(limited("new")).await.json()["tier"], Value::Null);
     assert_eq!(
@@ -189,7 +177,7 @@ async fn bridges_and_provider_settings_apply_at_once_unless_the_instance_has_its
             .overrides
             .extend(["region_bridges", "oidc_allow_private_addresses"].map(str::to_owned));
         settings.instance.overrides.retain(|_| overrides);
-        let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await;
+        let api = TestApi::with(settings).await;
         let version = api.get("/v1/nodes?since=0").await.json()["version"].clone();
         let set =
             api.set(json!({"region_bridges": "eu > us", "oidc_allow_private_addresses": true})).await.json();

@@ -8,22 +8,13 @@ use felix_ctrl::store::MemoryStore;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::harness::{Reply, TestApi, stream};
+use crate::harness::{Reply, TestApi, merged, stream, stream_with};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const S: &str = "/v1/tenants/t/namespaces/n/streams/s";
 
-fn merged(mut base: Value, extra: &Value) -> Value {
-    base.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
-    base
-}
-
 fn tiered(name: &str, tier: &Value) -> Value {
-    merged(stream(name), &json!({"tier": tier}))
-}
-
-fn message(reply: &Reply) -> String {
-    reply.json()["message"].as_str().unwrap().to_owned()
+    stream_with(name, json!({"tier": tier}))
 }
 
 impl TestApi {
@@ -70,9 +61,8 @@ impl TestApi {
     }
 
     async fn tier_findings(&self) -> Vec<String> {
-        let health = self.get("/v1/cluster/health").await.json();
-        let codes =
-            health["findings"].as_array().unwrap().iter().map(|finding| finding["code"].as_str().unwrap());
+        let findings = self.findings().await;
+        let codes = findings.iter().map(|finding| finding["code"].as_str().unwrap());
         codes.filter(|code| *code != "unassigned").map(str::to_owned).collect()
     }
 }
@@ -82,7 +72,7 @@ async fn a_tier_needs_a_durable_stream_and_a_known_store_in_its_region() {
     let api = TestApi::with_stores().await;
     let unknown = api.create_stream(tiered("s", &json!({"store": "x"}))).await;
     assert_eq!(unknown.outcome(), (412, "unknown_store".into()));
-    assert!(message(&unknown).ends_with("default, far"));
+    assert!(unknown.message().ends_with("default, far"));
     let far = tiered("s", &json!({"store": "far"}));
     let batch = json!({"streams": [merged(far.clone(), &json!({"region": "eu"}))]});
     assert_eq!(
@@ -218,7 +208,7 @@ async fn a_restore_needs_permission_on_its_source_and_shows_its_progress() {
     let directory = api.directory(&api.create_stream(body(json!({}))).await.json(), "default");
     assert_eq!(api.patch(S, json!({"tier": body(json!({"stream": "other"}))["tier"]})).await.status, 400);
     let deleted = api.delete("/v1/tenants/t/namespaces/n/streams/old/backups/b?store=far").await;
-    assert!(deleted.status == 409 && message(&deleted).contains("`n/s` is being restored"));
+    assert!(deleted.status == 409 && deleted.message().contains("`n/s` is being restored"));
     let error = json!({"kind": "damaged", "message": "an object is missing"});
     let report = json!({"restores": [merged(directory.clone(), &json!({"copied_bytes": 5}))],
         "problems": [merged(directory.clone(), &json!({"error": error}))], "totals": {"remote_bytes": 3, "lag_seconds": 400}});
@@ -248,7 +238,7 @@ async fn health_compares_the_brokers_stores_and_tenants_see_no_locations() {
     api.poll("b", json!({"stores": [{"name": "far", "region": "eu", "location": "s3://f"}]})).await;
     let refused =
         api.create_stream(merged(tiered("eu", &json!({"store": "far"})), &json!({"region": "eu"}))).await;
-    assert!(message(&refused).contains("set its `region`"));
+    assert!(refused.message().contains("set its `region`"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,12 +269,12 @@ async fn backup_steps_are_relayed_to_a_broker_for_the_callers_tenant_only() {
     for (kind, status) in [("not_found", 404), ("damaged", 409), ("unavailable", 503)] {
         let (failed, _) =
             api.relay("DELETE", "/b", None, json!({"failed": {"kind": kind, "message": "why"}})).await;
-        assert_eq!((failed.status.as_u16(), message(&failed)), (status, "why".into()));
+        assert_eq!((failed.status.as_u16(), failed.message()), (status, "why".into()));
     }
     assert_eq!(api.delete(&format!("{S}/backups/b")).await.outcome(), (503, "store_unavailable".into()));
     assert_eq!(api.poll("a", json!({})).await["tasks"], json!([]), "a task ends with its request");
 
-    api.create_stream(merged(stream("eu"), &json!({"region": "eu"}))).await;
+    api.create_stream(stream_with("eu", json!({"region": "eu"}))).await;
     let path = "/v1/tenants/t/namespaces/n/streams/eu/backups/b/shards/0?store=far";
     assert_eq!(api.post(path, json!({})).await.outcome(), (412, "store_not_allowed".into()));
 }
@@ -349,7 +339,7 @@ async fn problems_and_failed_backup_steps_hide_locations_from_tenants() {
             let id = api.poll("a", json!({})).await["tasks"][0]["id"].clone();
             api.post("/v1/nodes/a/tiers/results", json!({"id": id, "outcome": {"failed": error}})).await;
         });
-        for text in [view["tier_problem"]["message"].as_str().unwrap(), &message(&listed)] {
+        for text in [view["tier_problem"]["message"].as_str().unwrap(), &listed.message()] {
             assert!(text.starts_with(shown) && !text.contains("s3"), "{text}");
         }
     }
@@ -382,7 +372,7 @@ async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
     let created = api.create_stream(tiered("s", &json!({"store": "far"}))).await.json();
     let to = async |store| api.post(&format!("{S}/history/move?store={store}"), json!({})).await;
     let copy = |moving: &Value| merged(api.directory(&created, "default"), &moving["tier"]["moving"]);
-    assert!(message(&to("default").await).contains("has no history yet"));
+    assert!(to("default").await.message().contains("has no history yet"));
     api.poll("a", json!({"prepared": [api.directory(&created, "far")]})).await;
     assert_eq!(to("unknown").await.status, 412);
 

@@ -9,6 +9,7 @@ use felix_control::{BASELINE_FEATURES, FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_
 use felix_ctrl::api;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::{BootstrapSettings, ControlPlane, Settings};
+use felix_ctrl::store::ledger::{Tx, WriteError};
 use felix_ctrl::store::{MemoryStore, Store};
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -29,6 +30,16 @@ impl Reply {
     pub fn json(&self) -> Value {
         let text = || String::from_utf8_lossy(&self.bytes).into_owned();
         serde_json::from_slice(&self.bytes).unwrap_or_else(|e| panic!("{e}: {}", text()))
+    }
+
+    /// The items of a listing.
+    pub fn items(&self) -> Vec<Value> {
+        self.json()["items"].as_array().unwrap().clone()
+    }
+
+    /// The message of an error.
+    pub fn message(&self) -> String {
+        self.json()["message"].as_str().unwrap().to_owned()
     }
 
     /// The status and, for an error, its code. Checks that an error body has every field.
@@ -55,7 +66,11 @@ pub struct TestApi {
 impl TestApi {
     /// A bootstrapped tenant `t` with namespace `n`, no broker, no loop.
     pub async fn new() -> TestApi {
-        TestApi::over(Arc::new(MemoryStore::default()), Settings::default()).await
+        TestApi::with(Settings::default()).await
+    }
+
+    pub async fn with(settings: Settings) -> TestApi {
+        TestApi::over(Arc::new(MemoryStore::default()), settings).await
     }
 
     pub async fn over(store: Arc<dyn Store>, settings: Settings) -> TestApi {
@@ -150,10 +165,24 @@ impl TestApi {
         self.post("/v1/nodes", with_features(body)).await
     }
 
+    /// Changes rows behind the API's back.
+    pub async fn edit_rows(&self, edit: impl Fn(&mut Tx<'_>) + Send + 'static) {
+        let written = self.plane.ledger.write(move |tx| {
+            edit(tx);
+            Ok::<_, WriteError>(())
+        });
+        written.await.unwrap();
+    }
+
+    /// The findings of the cluster's health.
+    pub async fn findings(&self) -> Vec<Value> {
+        self.get("/v1/cluster/health").await.json()["findings"].as_array().unwrap().clone()
+    }
+
     /// Every assignment, once there are `count` of them.
     pub async fn assignments(&self, count: usize) -> Vec<Value> {
         eventually(async || {
-            let items = self.get("/v1/shard-assignments").await.json()["items"].as_array().unwrap().clone();
+            let items = self.get("/v1/shard-assignments").await.items();
             (items.len() == count).then_some(items)
         })
         .await
@@ -183,4 +212,23 @@ pub fn with_features(mut body: Value) -> Value {
 pub fn stream(name: &str) -> Value {
     json!({"stream": name, "kind": "Stream", "shards": 1, "retention": {}, "consistency": "Leader",
         "replication_factor": 1, "delivery": "AtLeastOnce", "durable": true})
+}
+
+/// `base` with the members of `extra` added or replaced.
+pub fn merged(mut base: Value, extra: &Value) -> Value {
+    base.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+    base
+}
+
+/// A [`stream`] with other settings.
+pub fn stream_with(name: &str, settings: Value) -> Value {
+    merged(stream(name), &settings)
+}
+
+/// Asserts that `document` has the members of `expected`.
+#[track_caller]
+pub fn assert_fields(document: &Value, expected: Value) {
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(&document[field], value, "`{field}` of {document}");
+    }
 }

@@ -13,18 +13,17 @@ pub const BINARY: &str = env!("CARGO_BIN_EXE_felix-ctrl");
 /// Status and body of a reply.
 pub type Reply = (u16, Value);
 
-#[derive(Clone, Copy, Default)]
-pub struct Start<'a> {
-    pub environment: &'a [(&'a str, &'a str)],
-}
-
 pub struct Program {
     pub server: Server,
 }
 
 impl Program {
     /// Starts it on `folder`/data and waits for the ready file.
-    pub fn start(folder: &Path, start: Start<'_>) -> Program {
+    pub fn start(folder: &Path) -> Program {
+        Program::start_with(folder, &[])
+    }
+
+    pub fn start_with(folder: &Path, environment: &[(&str, &str)]) -> Program {
         let ready_file = folder.join("ready.json");
         let mut command = Command::new(BINARY);
         command
@@ -35,7 +34,7 @@ impl Program {
             .arg("--ready-file")
             .arg(&ready_file)
             .env("FELIX_BOOTSTRAP_TOKEN", BOOTSTRAP_TOKEN)
-            .envs(start.environment.iter().copied());
+            .envs(environment.iter().copied());
         Program { server: Server::start(&mut command, &ready_file, &folder.join("log")) }
     }
 
