@@ -159,30 +159,9 @@ async fn deleting_a_tenant_leaves_no_row_and_updates_every_feed() {
     catalog.run(|tx| create_stream(tx, "t2", "n", &stream("s"))).await.unwrap();
     created(catalog.create(stream("s")).await.unwrap());
     catalog.run(|tx| create_cache(tx, "t", "n", &cache("c"))).await.unwrap();
-    let assigned = Assignment {
-        key: AssignmentKey {
-            tenant_id: "t".into(),
-            namespace: "n".into(),
-            kind: ResourceKind::Stream,
-            stream: "s".into(),
-            shard: 0,
-        },
-        leader: "b".into(),
-        replicas: Vec::new(),
-        generation: 9,
-        state: AssignmentState::Active,
-        successor: None,
-        joining: None,
-        move_started_at_millis: None,
-        move_reason: None,
-        quorum: None,
-        routing: None,
-        incarnation: 1,
-        pinned_core: None,
-        owned_since: None,
-        placed_core: None,
-        routed_shards: None,
-    };
+    let assigned = serde_json::json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "leader": "b",
+        "generation": 9, "state": "active", "incarnation": 1});
+    let assigned: Assignment = serde_json::from_value(assigned).unwrap();
     catalog
         .run(move |tx| {
             tx.put(row::assignment(&assigned.key), &assigned);

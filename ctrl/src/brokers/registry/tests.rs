@@ -28,16 +28,9 @@ fn request(node_id: &str, addr: &str) -> RegisterNode {
     }
 }
 
-async fn run<T: Send + 'static>(
-    ledger: &Arc<Ledger>,
-    decide: impl Fn(&mut Tx<'_>) -> Result<T, RegistryError> + Send + 'static,
-) -> Result<T, RegistryError> {
-    ledger.write(decide).await
-}
-
 async fn join(ledger: &Arc<Ledger>, node_id: &str, addr: &str) -> Result<Node, RegistryError> {
     let body = request(node_id, addr);
-    run(ledger, move |tx| register(tx, &body, 5)).await
+    ledger.write(move |tx| register(tx, &body, 5)).await
 }
 
 #[tokio::test]
@@ -45,7 +38,7 @@ async fn every_registration_is_live_with_the_next_incarnation() {
     let ledger = test_ledger();
     assert_eq!(join(&ledger, "a", "127.0.0.1:1").await.unwrap().status.incarnation, 1);
     for end in [drain, deregister] {
-        run(&ledger, move |tx| end(tx, "a")).await.unwrap();
+        ledger.write(move |tx| end(tx, "a")).await.unwrap();
         let again = join(&ledger, "a", "127.0.0.1:2").await.unwrap();
         assert_eq!(again.status.lifecycle, Lifecycle::Live);
         assert_eq!(again.spec.advertise_addr, "127.0.0.1:2");
@@ -60,7 +53,7 @@ async fn two_serving_nodes_never_share_an_address() {
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     let taken = join(&ledger, "b", "127.0.0.1:1").await;
     assert!(matches!(taken, Err(RegistryError::Conflict(_))));
-    run(&ledger, |tx| deregister(tx, "a")).await.unwrap();
+    ledger.write(|tx| deregister(tx, "a")).await.unwrap();
     join(&ledger, "b", "127.0.0.1:1").await.unwrap();
 }
 
@@ -88,11 +81,11 @@ async fn a_registration_that_makes_no_sense_is_refused() {
         with(|b| b.features = vec!["f".into(); 65]),
     ];
     for (n, body) in bad.into_iter().enumerate() {
-        let refused = run(&ledger, move |tx| register(tx, &body, 5)).await;
+        let refused = ledger.write(move |tx| register(tx, &body, 5)).await;
         assert!(matches!(refused, Err(RegistryError::Invalid(_) | RegistryError::Name(_))), "case {n}");
     }
     let ipv6 = request("a", "[::1]:5");
-    run(&ledger, move |tx| register(tx, &ipv6, 5)).await.unwrap();
+    ledger.write(move |tx| register(tx, &ipv6, 5)).await.unwrap();
 }
 
 #[tokio::test]
@@ -100,15 +93,15 @@ async fn drain_and_deregister_take_already_there_as_success() {
     let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     for _ in 0..2 {
-        let node = run(&ledger, |tx| drain(tx, "a")).await.unwrap();
+        let node = ledger.write(|tx| drain(tx, "a")).await.unwrap();
         assert_eq!(node.status.lifecycle, Lifecycle::Draining);
     }
     for _ in 0..2 {
-        let node = run(&ledger, |tx| deregister(tx, "a")).await.unwrap();
+        let node = ledger.write(|tx| deregister(tx, "a")).await.unwrap();
         assert_eq!(node.status.lifecycle, Lifecycle::Left);
     }
-    assert!(matches!(run(&ledger, |tx| drain(tx, "a")).await, Err(RegistryError::Conflict(_))));
-    assert!(matches!(run(&ledger, |tx| drain(tx, "b")).await, Err(RegistryError::NotFound)));
+    assert!(matches!(ledger.write(|tx| drain(tx, "a")).await, Err(RegistryError::Conflict(_))));
+    assert!(matches!(ledger.write(|tx| drain(tx, "b")).await, Err(RegistryError::NotFound)));
 }
 
 #[tokio::test]
@@ -116,10 +109,10 @@ async fn only_the_silent_registration_itself_is_marked_down() {
     let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
-    assert!(!run(&ledger, |tx| mark_down(tx, "a", 1)).await.unwrap());
-    assert!(!run(&ledger, |tx| mark_down(tx, "b", 1)).await.unwrap());
-    assert!(run(&ledger, |tx| mark_down(tx, "a", 2)).await.unwrap());
-    assert!(!run(&ledger, |tx| mark_down(tx, "a", 2)).await.unwrap());
+    assert!(!ledger.write(|tx| mark_down(tx, "a", 1)).await.unwrap());
+    assert!(!ledger.write(|tx| mark_down(tx, "b", 1)).await.unwrap());
+    assert!(ledger.write(|tx| mark_down(tx, "a", 2)).await.unwrap());
+    assert!(!ledger.write(|tx| mark_down(tx, "a", 2)).await.unwrap());
 }
 
 #[tokio::test]
@@ -128,14 +121,14 @@ async fn a_patch_moves_between_live_and_draining_only() {
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     let set = |lifecycle| {
         let body = NodePatch { lifecycle: Some(lifecycle), ..NodePatch::default() };
-        run(&ledger, move |tx| patch(tx, "a", &body))
+        ledger.write(move |tx| patch(tx, "a", &body))
     };
     assert_eq!(set(Lifecycle::Draining).await.unwrap().status.lifecycle, Lifecycle::Draining);
     assert_eq!(set(Lifecycle::Live).await.unwrap().status.lifecycle, Lifecycle::Live);
     assert!(matches!(set(Lifecycle::Left).await, Err(RegistryError::Invalid(_))));
     let region = NodePatch { region: Some(String::new()), ..NodePatch::default() };
-    assert!(matches!(run(&ledger, move |tx| patch(tx, "a", &region)).await, Err(RegistryError::Invalid(_))));
-    run(&ledger, |tx| deregister(tx, "a")).await.unwrap();
+    assert!(matches!(ledger.write(move |tx| patch(tx, "a", &region)).await, Err(RegistryError::Invalid(_))));
+    ledger.write(|tx| deregister(tx, "a")).await.unwrap();
     assert!(matches!(set(Lifecycle::Live).await, Err(RegistryError::Conflict(_))));
 }
 
@@ -143,8 +136,8 @@ async fn a_patch_moves_between_live_and_draining_only() {
 async fn a_node_is_deleted_only_when_nothing_needs_it() {
     let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
-    assert!(matches!(run(&ledger, |tx| delete(tx, "a")).await, Err(RegistryError::Conflict(_))));
-    run(&ledger, |tx| deregister(tx, "a")).await.unwrap();
+    assert!(matches!(ledger.write(|tx| delete(tx, "a")).await, Err(RegistryError::Conflict(_))));
+    ledger.write(|tx| deregister(tx, "a")).await.unwrap();
     let named: Assignment = serde_json::from_value(serde_json::json!({
         "tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "leader": "b", "replicas": ["a"],
         "generation": 1, "state": "active",
@@ -154,15 +147,15 @@ async fn a_node_is_deleted_only_when_nothing_needs_it() {
     let put = key.clone();
     let write = move |tx: &mut Tx<'_>| {
         tx.put(put.clone(), &named);
-        Ok(())
+        Ok::<_, RegistryError>(())
     };
-    run(&ledger, write).await.unwrap();
-    assert!(matches!(run(&ledger, |tx| delete(tx, "a")).await, Err(RegistryError::Conflict(_))));
+    ledger.write(write).await.unwrap();
+    assert!(matches!(ledger.write(|tx| delete(tx, "a")).await, Err(RegistryError::Conflict(_))));
     let remove = move |tx: &mut Tx<'_>| {
         tx.delete(key.clone());
-        Ok(())
+        Ok::<_, RegistryError>(())
     };
-    run(&ledger, remove).await.unwrap();
-    run(&ledger, |tx| delete(tx, "a")).await.unwrap();
-    assert!(matches!(run(&ledger, |tx| delete(tx, "a")).await, Err(RegistryError::NotFound)));
+    ledger.write(remove).await.unwrap();
+    ledger.write(|tx| delete(tx, "a")).await.unwrap();
+    assert!(matches!(ledger.write(|tx| delete(tx, "a")).await, Err(RegistryError::NotFound)));
 }

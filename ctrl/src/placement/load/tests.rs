@@ -37,17 +37,8 @@ fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
         leader: true,
         per_second: Traffic { requests: percent * 1_000, ..Traffic::default() },
         size_bytes: 10,
-        stored_bytes: None,
-        uncompressed_bytes: None,
         items: 100,
-        groups: Vec::new(),
-        fault: None,
-        volume: None,
-        start: 0,
-        blocked: false,
-        opening: false,
-        commits: false,
-        condition: Default::default(),
+        ..ShardSample::default()
     };
     LoadReport {
         process: RandomId(1),

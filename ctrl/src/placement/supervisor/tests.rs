@@ -122,6 +122,11 @@ impl TestCluster {
         cluster
     }
 
+    /// Like [`TestCluster::serving`], with the planner running.
+    fn planning(brokers: u64, shards: u32) -> TestCluster {
+        TestCluster { plans: true, ..TestCluster::serving(brokers, shards) }
+    }
+
     fn status(&self, index: usize, row: &Assignment) -> ReplicaStatus {
         let (broker, name, quorum) = (&self.brokers[index], index.to_string(), row.quorum.as_ref().unwrap());
         let id = |node_id: &str| Some(RandomId(self.broker(node_id).replica ^ quorum.salt_of(node_id)));

@@ -21,8 +21,7 @@ impl TestCluster {
 
 #[test]
 fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_responds() {
-    let mut cluster = TestCluster::serving(3, 6);
-    cluster.plans = true;
+    let mut cluster = TestCluster::planning(3, 6);
     assert!(cluster.probe(4, &["0"]).is_empty());
     assert_eq!(cluster.probe(10, &["0"]), ["0"]);
     assert_eq!(cluster.leaders(), [0, 3, 3]);
@@ -32,8 +31,7 @@ fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_res
 
 #[test]
 fn a_broker_that_clients_cannot_reach_gets_no_shard_back_from_a_new_instance() {
-    let mut cluster = TestCluster::serving(3, 6);
-    cluster.plans = true;
+    let mut cluster = TestCluster::planning(3, 6);
     assert_eq!(cluster.probe(14, &["0"]), ["0"]);
     cluster.restart_ctrl();
     cluster.run(60);
@@ -44,8 +42,7 @@ fn a_broker_that_clients_cannot_reach_gets_no_shard_back_from_a_new_instance() {
 
 #[test]
 fn a_broker_without_the_store_leads_no_tiered_shard_until_it_has_the_store() {
-    let mut cluster = TestCluster::serving(3, 6);
-    cluster.plans = true;
+    let mut cluster = TestCluster::planning(3, 6);
     cluster.supervisor.set_tiered([(0, "far".to_owned())].into());
     let lacking = |cluster: &mut TestCluster, brokers: &[&str]| {
         cluster

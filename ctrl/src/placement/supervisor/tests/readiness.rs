@@ -6,6 +6,10 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 
+fn condition(readiness: Readiness) -> ShardCondition {
+    ShardCondition { readiness: Some(readiness), ..ShardCondition::default() }
+}
+
 impl TestCluster {
     /// Reports the same for all of a broker's shards, and 100 MiB of key memory.
     fn report_condition(&mut self, node: usize, size_bytes: u64, condition: ShardCondition) {
@@ -37,11 +41,7 @@ fn health_fails_until_every_follower_could_take_over() {
         (Readiness::Failed, 1, &["replica_unloaded"]),
         (Readiness::Loaded, 490, &[]),
     ] {
-        cluster.report_condition(
-            2,
-            mib * MIB,
-            ShardCondition { readiness: Some(readiness), ..Default::default() },
-        );
+        cluster.report_condition(2, mib * MIB, condition(readiness));
         assert_eq!(cluster.codes(), codes, "{readiness:?}");
     }
 }
@@ -60,11 +60,7 @@ fn an_older_broker_is_loading_while_it_reads_its_logs() {
     cluster.report_condition(1, 490 * MIB, ShardCondition::default());
     assert_eq!(report_loading(&mut cluster, true), ["replica_loading"]);
     assert!(report_loading(&mut cluster, false).is_empty());
-    cluster.report_condition(
-        1,
-        490 * MIB,
-        ShardCondition { readiness: Some(Readiness::Loaded), ..Default::default() },
-    );
+    cluster.report_condition(1, 490 * MIB, condition(Readiness::Loaded));
     assert!(report_loading(&mut cluster, true).is_empty(), "a newer one only reads recent batches back");
 }
 

@@ -121,8 +121,7 @@ fn a_forced_promotion_keeps_the_best_of_each_log() {
 
 #[test]
 fn two_damaged_replicas_are_rebuilt_one_at_a_time() {
-    let mut cluster = TestCluster::serving(3, 1);
-    cluster.plans = true;
+    let mut cluster = TestCluster::planning(3, 1);
     cluster.brokers[1..].iter_mut().for_each(|broker| broker.damaged = Some(0));
     let mut causes = cluster.settle();
     causes.retain(|cause| *cause != Cause::Progress);
@@ -247,8 +246,7 @@ fn a_rebuild_that_is_damaged_again_is_deleted_and_the_original_kept() {
 
 #[test]
 fn a_leaving_voter_that_dies_is_deleted_and_the_other_goes_on_alone() {
-    let mut cluster = TestCluster::serving(2, 1);
-    cluster.plans = true;
+    let mut cluster = TestCluster::planning(2, 1);
     cluster.supervisor.specs.insert(0, Spec { replicas: 1, ..SPEC });
     cluster.step();
     cluster.brokers[1].running = false;
@@ -290,13 +288,7 @@ fn a_full_follower_is_rebuilt_only_if_a_trim_waits_behind_its_appends() {
         for (node, size_bytes, start, blocked) in [(0, 1, 7, false), (1, 100, start, blocked)] {
             cluster.report_fault(node, (node == 1).then_some(StorageFault::Full), 9);
             let broker = cluster.supervisor.brokers.get_mut(&node.to_string()).unwrap();
-            let logs = crate::placement::supervisor::storage::Logs {
-                volume: 0,
-                size_bytes,
-                start,
-                blocked,
-                ..Default::default()
-            };
+            let logs = Logs { volume: 0, size_bytes, start, blocked, ..Default::default() };
             broker.storage.as_mut().unwrap().logs.insert(FIRST, logs);
         }
         assert_eq!(

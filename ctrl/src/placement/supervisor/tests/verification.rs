@@ -7,8 +7,7 @@ use super::*;
 impl TestCluster {
     /// One shard on brokers that never finish a verification.
     fn unverified(brokers: u64) -> TestCluster {
-        let mut cluster = TestCluster::serving(brokers, 1);
-        cluster.plans = true;
+        let mut cluster = TestCluster::planning(brokers, 1);
         cluster.set_verifies(false);
         cluster
     }
