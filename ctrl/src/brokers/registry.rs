@@ -200,7 +200,7 @@ pub(crate) fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError
         ));
     }
     let names_it = |a: &Assignment| a.leader == node_id || a.replicas.iter().any(|id| id == node_id);
-    if tx.list::<Assignment>(&row::assignments())?.iter().any(|a| names_it(a)) {
+    if tx.list::<Assignment>(&row::assignments())?.iter().any(names_it) {
         return Err(RegistryError::Conflict("the node still has shards; see `felix shard ls`"));
     }
     let floor: u64 = tx.get(&row::node_incarnation_floor())?.unwrap_or(0);

@@ -5,7 +5,7 @@ use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::row;
 use serde_json::{Value, json};
 
-use crate::harness::{Reply, TestApi, stream, stream_with};
+use crate::harness::{Reply, TestApi, stream_with};
 
 const PATH: &str = "/v1/cluster/settings";
 const SECRET: &str = "hunter2";
