@@ -53,4 +53,5 @@ pub use scrape::Page;
 pub use shape::Shape;
 pub use sweep::{Knob, tries};
 pub use target::{Node, Ready};
+pub use volume::bytes_below;
 pub use watch::APPENDED;

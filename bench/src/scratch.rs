@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 /// Waits for EOF on standard input, which comes when we exit, then removes the directory repeatedly while the servers
-/// shut down. It has its own process group, so terminal signals do not reach it.
+/// shut down.
 const WATCH: &str = r#"
     read -r _
     for _ in $(seq 100); do rm -rf -- "$0" 2>/dev/null; sleep 0.2; [ -e "$0" ] || exit 0; done"#;
@@ -20,9 +20,9 @@ const WATCH: &str = r#"
 /// A temporary directory that is removed even if this process is killed.
 #[derive(Debug)]
 pub(crate) struct Scratch {
-    /// `None` only while it is dropped.
-    folder: Option<TempDir>,
-    watcher: Child,
+    folder: TempDir,
+    /// Dropped after `folder`, when it has nothing left to remove.
+    _watcher: Cleanup,
 }
 
 impl Scratch {
@@ -33,24 +33,31 @@ impl Scratch {
     pub(crate) fn new(parent: &Path, prefix: &str) -> io::Result<Scratch> {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         let folder = tempfile::Builder::new().prefix(prefix).permissions(private).tempdir_in(parent)?;
-        let mut watcher = Command::new("sh");
-        watcher.args(["-c", WATCH]).arg(std::path::absolute(folder.path())?).process_group(0);
-        let watcher = watcher.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        Ok(Scratch { folder: Some(folder), watcher })
+        let mut sh = Command::new("sh");
+        sh.args(["-c", WATCH]).arg(std::path::absolute(folder.path())?).stderr(Stdio::null());
+        Ok(Scratch { folder, _watcher: Cleanup::start(&mut sh)? })
     }
 
     #[must_use]
     pub(crate) fn path(&self) -> &Path {
-        self.folder.as_ref().map_or(Path::new(""), TempDir::path)
+        self.folder.path()
     }
 }
 
-impl Drop for Scratch {
+/// A process that cleans up if we exit without running destructors. Dropping it cancels that.
+#[derive(Debug)]
+pub(crate) struct Cleanup(Child);
+
+impl Cleanup {
+    /// `script` must first wait for EOF on its standard input. Its own process group keeps Ctrl-C from reaching it.
+    pub(crate) fn start(script: &mut Command) -> io::Result<Cleanup> {
+        script.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Cleanup)
+    }
+}
+
+impl Drop for Cleanup {
     fn drop(&mut self) {
-        // This leaves the watcher nothing to remove, so it is stopped here.
-        drop(self.folder.take());
-        let _ = self.watcher.kill();
-        let _ = self.watcher.wait();
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
@@ -71,7 +78,7 @@ mod tests {
         let path = scratch.path().to_owned();
         std::fs::write(path.join("file"), "x").unwrap();
         // To the watcher, this looks like our exit.
-        drop(scratch.watcher.stdin.take());
+        drop(scratch._watcher.0.stdin.take());
         let deadline = Instant::now() + Duration::from_secs(20);
         while path.exists() {
             assert!(Instant::now() < deadline, "the folder is still there");

@@ -1,4 +1,4 @@
-//! The file system that holds a directory, and whether a disk backs it. Scope: plain values.
+//! The file system that holds a directory, whether a disk backs it, and the size of its files. Scope: plain values.
 //! Not here: reading and writing there (`raw_disk`).
 
 use std::fs;
@@ -56,6 +56,17 @@ fn parse(line: &str) -> Option<FileSystem> {
         // Spaces are written as `\040`.
         mount: PathBuf::from(mount.replace("\\040", " ")),
     })
+}
+
+/// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
+#[must_use]
+pub fn bytes_below(folder: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+    let of = |entry: std::fs::DirEntry| match entry.file_type() {
+        Ok(kind) if kind.is_dir() => bytes_below(&entry.path()),
+        _ => entry.metadata().map_or(0, |found| found.len()),
+    };
+    entries.flatten().map(of).sum()
 }
 
 #[cfg(test)]

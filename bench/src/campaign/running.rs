@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use felix_process::input;
@@ -20,6 +19,7 @@ use crate::proc;
 use crate::results::Cell;
 use crate::results::cell::parse_cores;
 use crate::scrape;
+use crate::scratch::Cleanup;
 use crate::shape::Kind;
 use crate::target::{self, Ready};
 
@@ -29,15 +29,6 @@ const RESTART_DEADLINE: Duration = Duration::from_secs(120);
 const CLEANUP: &str = r#"
     read -r _
     why=$("$@" 2>&1) || printf 'felix-bench: cannot delete %s: %s\n' "$0" "$why" >&2"#;
-
-/// A process that deletes a stream or cache if we exit without running destructors. Dropping it cancels that.
-struct Cleanup(Child);
-
-impl Drop for Cleanup {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 pub(crate) struct Running<'c> {
     distributed: &'c Distributed,
@@ -88,9 +79,7 @@ impl<'c> Running<'c> {
     pub(crate) fn create(&mut self, name: &str, args: &[&str]) -> Result<(), CampaignError> {
         let (noun, felix, mut sh) = (self.cell.kind.noun(), catalog_cli(self.file)?, Command::new("sh"));
         sh.args(["-c", CLEANUP, name]).arg(felix.get_program()).args(felix.get_args());
-        // Its own process group keeps Ctrl-C from reaching it.
-        sh.args([noun, "rm", name, "--yes"]).process_group(0);
-        let cleanup = Cleanup(sh.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?);
+        let cleanup = Cleanup::start(sh.args([noun, "rm", name, "--yes"]))?;
         catalog_command(noun, self.file, args)?;
         self.created.push((name.to_owned(), cleanup));
         Ok(())

@@ -19,6 +19,7 @@ use crate::requests::{RequestKind, RequestPlan, usual_shape};
 use crate::shape::{Shape, Storage};
 use crate::target::Target;
 use crate::values;
+use crate::volume::bytes_below;
 
 const CACHE: &str = "bench-keys";
 /// The limits on seconds from the start to the first response: after a graceful stop, and after a kill.
@@ -167,14 +168,4 @@ fn seconds_until_readable(broker: &Cluster, keys: u32, began: Instant) -> Result
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     }
-}
-
-/// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
-fn bytes_below(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
-    let of = |entry: std::fs::DirEntry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => bytes_below(&entry.path()),
-        _ => entry.metadata().map_or(0, |found| found.len()),
-    };
-    entries.flatten().map(of).sum()
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::support::dev::Dev;
 use crate::support::{DEADLINE, until};
+use felix_bench::bytes_below;
 use felix_sdk::{AckMode, Bytes, Client, Group, Poll, SeekTo};
 use tokio::task::JoinSet;
 
@@ -35,16 +36,6 @@ fn value(key: usize, number: usize) -> Bytes {
 
 fn key(number: usize) -> String {
     format!("key-{number}")
-}
-
-/// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
-fn bytes_below(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
-    let of = |entry: std::fs::DirEntry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => bytes_below(&entry.path()),
-        _ => entry.metadata().map_or(0, |found| found.len()),
-    };
-    entries.flatten().map(of).sum()
 }
 
 /// A writer's results for each key: the newest acknowledged number, the acknowledged adds, and the adds with an unknown
