@@ -77,8 +77,6 @@ impl RawRate {
 pub enum RawError {
     #[error("cannot start the disk thread: {0}")]
     Core(#[from] ExecutorError),
-    #[error("cannot create an io_uring: {0}")]
-    Ring(String),
     #[error("cannot create a socket: {0}")]
     Socket(String),
     #[error("{dir}: {why}")]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use felix_sdk::Compression;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::running::Running;
@@ -95,12 +96,8 @@ impl<'s> Server<'s> {
             address.port()
         ))?;
         let command = words("felix-ctrl --config=cluster/ctrl.toml --ready-file=ctrl.json");
-        first.remote.call::<Value>(Request::Start {
-            name: "ctrl".into(),
-            command,
-            listens: None,
-            measured: false,
-        })?;
+        let ctrl = Request::Start { name: "ctrl".into(), command, listens: None, measured: false };
+        first.remote.call::<Value>(ctrl)?;
         self.job.roots = read(first, "cluster/ca.pem")?;
         self.job.token =
             felix("token create --ttl=24h --permission=tenant.manage:tenant:main")?.trim().into();
@@ -137,12 +134,7 @@ impl<'s> Server<'s> {
             command.retain(|word| !word.starts_with("--pin="));
             command = [words(&format!("taskset -c {}", list(cpus))), command, words("--pin=false")].concat();
         }
-        let ready: Value = host.remote.call(Request::Start {
-            name: name.clone(),
-            command,
-            listens: None,
-            measured: true,
-        })?;
+        let ready: Value = start_measured(host, name, command, None)?;
         Ok(ready["pid"].as_u64().map(|pid| pid as u32))
     }
 
@@ -153,12 +145,7 @@ impl<'s> Server<'s> {
             words(&format!("sink --ready-file=sink.json --bind={address} --cpu={cpu} --mtu={mtu}"));
         command.insert(0, host.facts.program.display().to_string());
         command.push(format!("--spin-us={spin}"));
-        let ready: Ready = host.remote.call(Request::Start {
-            name: "sink".into(),
-            command,
-            listens: None,
-            measured: true,
-        })?;
+        let ready: Ready = start_measured(host, "sink", command, None)?;
         self.job.roots = read(host, &ready.ca_file.to_string_lossy())?;
         self.job.server_pid = Some(ready.pids.broker);
         Ok(())
@@ -189,12 +176,7 @@ impl<'s> Server<'s> {
             let mut command = words(&format!("taskset -c {}", list(cpus)));
             command.extend(self.site.program("nats-server", host));
             command.extend(words(&format!("-c nats.conf --name {name}")));
-            host.remote.call::<()>(Request::Start {
-                name,
-                command,
-                listens: Some(address),
-                measured: true,
-            })?;
+            start_measured::<()>(host, &name, command, Some(address))?;
         }
         Ok(())
     }
@@ -300,6 +282,16 @@ pub(crate) fn mismatch(cell: &Cell, why: &dyn std::fmt::Display) -> CampaignErro
 
 pub(crate) fn exec(host: &Host, command: &[&str]) -> Result<String, RemoteError> {
     host.remote.call(Request::Exec(command.iter().map(|word| (*word).to_owned()).collect()))
+}
+
+/// Starts a server whose resource use counts in the trial, and waits until it is ready.
+fn start_measured<T: DeserializeOwned>(
+    host: &Host,
+    name: &str,
+    command: Vec<String>,
+    listens: Option<SocketAddr>,
+) -> Result<T, RemoteError> {
+    host.remote.call(Request::Start { name: name.to_owned(), command, listens, measured: true })
 }
 
 fn read(host: &Host, file: &str) -> Result<String, RemoteError> {

@@ -186,7 +186,7 @@ fn serve(started: Result<Sink, SinkError>, args: &ServerArgs) -> Result<ExitCode
         std::fs::write(&partial, serde_json::to_string_pretty(&server.describe(folder)?)?)?;
         std::fs::rename(&partial, file)?;
     } else {
-        println!("{}", server.address());
+        println!("{}", server.address);
     }
     server.run()?;
     Ok(ExitCode::SUCCESS)

@@ -170,11 +170,6 @@ impl Sink {
         Ok(Sink { address, certificate_pem, signal_stop, join: Some(Box::new(|| core.join()?)) })
     }
 
-    #[must_use]
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
-    }
-
     /// Writes the certificate and a token into `folder`, and returns the contents of a ready file.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use super::SoakError;
 use super::site::{self, Site};
 use super::steady::{Checked, PATIENCE, acked, mixed_len, read, record};
 use super::tally::{Ledger, Part};
-use crate::cluster::{Cluster, catalog_command};
+use crate::cluster::Cluster;
 
 const STREAM: &str = "soak-restarts";
 const IDLE_STREAM: &str = "soak-idle";
@@ -52,11 +52,7 @@ pub(crate) async fn run(broker: &mut Cluster, site: &Site, restarts: u32) -> Res
     for (name, limit, value) in
         [(STREAM, "--retention-bytes", "128MiB"), (IDLE_STREAM, "--retention-age", "1s")]
     {
-        catalog_command(
-            "stream",
-            broker.ready_file(),
-            &["create", name, "--durable", "--shards", &shards, limit, value],
-        )?;
+        broker.felix(&["stream", "create", name, "--durable", "--shards", &shards, limit, value])?;
     }
     let clients: [Client; 3] = [site.client().await?, site.client().await?, site.client().await?];
     let [writing, reading, consuming] = &clients;
