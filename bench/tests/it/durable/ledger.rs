@@ -29,7 +29,7 @@ pub struct Send {
 pub type Content = BTreeMap<u32, BTreeMap<u64, Name>>;
 
 /// The outcome of every record sent to one stream.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Ledger {
     incarnation: u64,
     pub shards: u32,
@@ -46,17 +46,7 @@ pub struct Ledger {
 impl Ledger {
     /// An empty ledger. The first argument distinguishes its records from those of other streams.
     pub fn new(incarnation: u64, shards: u32) -> Ledger {
-        let empty = BTreeMap::new();
-        Ledger {
-            incarnation,
-            shards,
-            replicated: false,
-            next: BTreeMap::new(),
-            acked: empty,
-            not_written: BTreeSet::new(),
-            unknown: BTreeSet::new(),
-            why_unknown: None,
-        }
+        Ledger { incarnation, shards, ..Ledger::default() }
     }
 
     pub fn replicated(self) -> Ledger {

@@ -9,7 +9,7 @@ use std::time::Instant;
 use felix_sdk::{Client, Start, Subscription};
 use tokio::task::JoinHandle;
 
-use super::ledger::{Content, Ledger};
+use super::ledger::{Content, Ledger, Name};
 use crate::support::DEADLINE;
 
 /// Reads each shard from its oldest record through its offset in `ends`.
@@ -27,10 +27,8 @@ pub async fn read(
     let mut content = Content::new();
     let reading = async {
         while !reaches(&content, ends) {
-            take(&mut events, ledger, |shard, offset, name| {
-                content.entry(shard).or_default().insert(offset, name);
-            })
-            .await?;
+            let (shard, offset, name) = take(&mut events, ledger).await?;
+            content.entry(shard).or_default().insert(offset, name);
         }
         Ok(())
     };
@@ -47,19 +45,15 @@ fn reaches(content: &Content, ends: &BTreeMap<u32, u64>) -> bool {
     ends.iter().all(|(shard, end)| held(shard) >= Some(*end))
 }
 
-async fn take(
-    events: &mut Subscription,
-    ledger: &Mutex<Ledger>,
-    mut keep: impl FnMut(u32, u64, super::ledger::Name),
-) -> Result<(), String> {
+/// The shard, offset and name of the next record.
+async fn take(events: &mut Subscription, ledger: &Mutex<Ledger>) -> Result<(u32, u64, Name), String> {
     let event = events.next().await.ok_or("the subscription ended")?.map_err(|error| error.to_string())?;
     let offset = event.offset.ok_or("an event without an offset")?.get();
     if event.skipped > 0 && !ledger.lock().unwrap().replicated {
         return Err(format!("shard {}: {} offsets skipped before {offset}", event.shard, event.skipped));
     }
     let name = ledger.lock().unwrap().recognize(event.shard, offset, &event.payload)?;
-    keep(event.shard, offset, name);
-    Ok(())
+    Ok((event.shard, offset, name))
 }
 
 /// A subscription that continues across broker crashes.
@@ -77,22 +71,16 @@ impl Live {
         let seeing = seen.clone();
         let task = tokio::spawn(async move {
             loop {
-                let next = |seen: &Content, shard| {
-                    let held = seen.get(&shard).and_then(|held| held.last_key_value());
-                    held.map_or(0, |(last, _)| last + 1)
+                let (shard, offset, name) = match take(&mut events, &ledger).await {
+                    Ok(record) => record,
+                    Err(why) => return why,
                 };
-                let mut wrong = None;
-                let taken = take(&mut events, &ledger, |shard, offset, name| {
-                    let mut seen = seeing.lock().unwrap();
-                    let expected = next(&seen, shard);
-                    if offset < expected || (offset > expected && !holes) {
-                        wrong = Some(format!("shard {shard}: offset {offset} came, {expected} was next"));
-                    }
-                    seen.entry(shard).or_default().insert(offset, name);
-                })
-                .await;
-                if let Some(why) = wrong.or(taken.err()) {
-                    return why;
+                let mut seen = seeing.lock().unwrap();
+                let held = seen.entry(shard).or_default();
+                let expected = held.last_key_value().map_or(0, |(last, _)| last + 1);
+                held.insert(offset, name);
+                if offset < expected || (offset > expected && !holes) {
+                    return format!("shard {shard}: offset {offset} came, {expected} was next");
                 }
             }
         });

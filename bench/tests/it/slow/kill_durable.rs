@@ -20,6 +20,8 @@ use felix_sdk::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+/// Every incarnation has this name, to check that nothing from an earlier one shows.
+const STREAM: &str = "s";
 const SHARDS: u32 = 4;
 /// Kills per stream. The stream is then deleted and recreated.
 const DEATHS_OF_A_STREAM: u32 = 8;
@@ -58,7 +60,6 @@ struct Run {
 
 /// One incarnation of the stream, and its clients.
 struct Incarnation {
-    name: String,
     client: Client,
     writer: Writer,
     live: Live,
@@ -103,19 +104,17 @@ async fn what_was_acknowledged_survives_every_kill_and_nothing_else_appears() {
 impl Run {
     /// Runs one stream from creation to deletion.
     async fn live(&mut self, number: u64) -> Result<(), String> {
-        // Always use the same name, to check that nothing from an earlier incarnation shows.
-        let name = "s".to_owned();
         let trimmed = number.is_multiple_of(4);
-        self.cluster.stream_of_bytes(&name, SHARDS, trimmed.then_some(RETENTION_BYTES));
+        self.cluster.stream_of_bytes(STREAM, SHARDS, trimmed.then_some(RETENTION_BYTES));
         let client = self.cluster.sdk_client().await;
         let idempotent = number % 2 == 1;
         let ledger = Ledger::new(number, SHARDS);
-        let mut writer = Writer::open(&client, &name, idempotent, ledger).await;
+        let mut writer = Writer::open(&client, STREAM, idempotent, ledger).await;
         // The first record is published once the stream is served, so the reader sees all records.
-        let live = Live::open(&client, &name, writer.ledger.clone()).await;
+        let live = Live::open(&client, STREAM, writer.ledger.clone()).await;
         let ends = writer.append_to_each().await?;
         wait_for("only the logs of this incarnation", || self.cluster.broker.logs().len() == SHARDS as usize);
-        let mut incarnation = Incarnation { name, client, writer, live, idempotent, trimmed };
+        let mut incarnation = Incarnation { client, writer, live, idempotent, trimmed };
         incarnation.verify(&ends).await?;
         for _ in 0..DEATHS_OF_A_STREAM {
             if self.tally.kills >= self.kills_wanted {
@@ -125,16 +124,16 @@ impl Run {
         }
         self.tally.acked += incarnation.writer.ledger.lock().unwrap().acked();
         self.tally.unknown += incarnation.writer.ledger.lock().unwrap().unknown();
-        self.delete(&incarnation)
+        self.delete()
     }
 
     /// Deletes the stream, kills the broker during the deletion, and checks that it restarts without the stream.
-    fn delete(&mut self, incarnation: &Incarnation) -> Result<(), String> {
+    fn delete(&mut self) -> Result<(), String> {
         let place = &DELETING[self.deletions % DELETING.len()];
         self.deletions += 1;
         self.kill_now();
         self.start(Some(place));
-        self.cluster.delete(&incarnation.name);
+        self.cluster.delete(STREAM);
         if let Some(mut broker) = self.broker.take() {
             let status = broker.wait_for(PATIENCE);
             broker.kill();
@@ -288,7 +287,7 @@ impl Incarnation {
     async fn verify(&mut self, ends: &BTreeMap<u32, u64>) -> Result<Content, String> {
         let end = Instant::now() + DEADLINE;
         let content = loop {
-            match read(&self.client, &self.name, &self.writer.ledger, ends).await {
+            match read(&self.client, STREAM, &self.writer.ledger, ends).await {
                 // A broker that has just restarted applies overdue retention, and may overtake a slow reader, which
                 // then starts over.
                 Err(why) if self.trimmed && why.contains("no longer available") && Instant::now() < end => {}
