@@ -5,15 +5,12 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::control_plane::stream_row;
 use crate::support::good::Good;
-use crate::support::raw::{Event, Events, Raw, publish};
+use crate::support::raw::{Event, Events, Raw, publish, publish_in};
 use crate::support::{until, within};
 use serde_json::json;
+use tokio::task::JoinSet;
 
 const OVERLOADED: u16 = 10;
-
-fn name(stream: &str) -> (&str, &str, &str) {
-    (TENANT, NAMESPACE, stream)
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscriber_that_never_reads_disturbs_no_other() {
@@ -25,7 +22,7 @@ async fn a_subscriber_that_never_reads_disturbs_no_other() {
     let mut line = fast_client.authed(TENANT, &cluster.token).await;
     let record = vec![3; 16 << 10];
     for id in 0..2_000 {
-        assert_eq!(line.publish(name("s"), id + 1, &[&record]).await.code, None);
+        assert_eq!(line.publish("s", id + 1, &[&record]).await.code, None);
         fast.records(id, 1).await;
     }
 }
@@ -37,7 +34,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     let mut mute = client.authed(TENANT, &cluster.token).await;
     let writing = tokio::spawn(async move {
         for id in 0.. {
-            if mute.send.write_all(&publish(name("s"), None, Some(id), &[&[1; 900]])).await.is_err() {
+            if mute.send.write_all(&publish("s", None, Some(id), &[&[1; 900]])).await.is_err() {
                 break;
             }
         }
@@ -57,7 +54,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     assert!(!writing.is_finished());
     let mut line = client.authed(TENANT, &cluster.token).await;
     for id in 1..=200 {
-        assert_eq!(line.publish(name("good"), id, &[b"x"]).await.code, None);
+        assert_eq!(line.publish("good", id, &[b"x"]).await.code, None);
     }
     assert!(!writing.is_finished(), "the stream is still blocked");
     writing.abort();
@@ -75,7 +72,7 @@ async fn stalled(cluster: &TestCluster, publisher: &Raw) -> (Raw, Events, u64) {
         let began = Instant::now();
         let mut numbered = record.clone();
         numbered[..8].copy_from_slice(&acked.to_be_bytes());
-        let ack = line.publish(name("s"), acked + 1, &[&numbered]).await;
+        let ack = line.publish("s", acked + 1, &[&numbered]).await;
         match ack.code {
             None => acked += 1,
             Some(OVERLOADED) => {
@@ -106,12 +103,12 @@ async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
     // Unacked records wait; they are not dropped.
     let mut waiting = publisher.authed(TENANT, &cluster.token).await;
     for i in 0..10_u64 {
-        waiting.write(&publish(name("s"), None, None, &[&(1_000_000 + i).to_be_bytes()])).await;
+        waiting.write(&publish("s", None, None, &[&(1_000_000 + i).to_be_bytes()])).await;
     }
     // Other streams of the same connection move, on both cores.
     let mut line = publisher.authed(TENANT, &cluster.token).await;
     for id in 1..=100 {
-        assert_eq!(line.publish(name("good"), id, &[b"x"]).await.code, None);
+        assert_eq!(line.publish("good", id, &[b"x"]).await.code, None);
     }
     // Another shard of the stalled stream, too.
     let other = json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "s", "shard": 1,
@@ -122,7 +119,7 @@ async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes[..8].try_into().unwrap());
     let expected = (0..acked).chain(1_000_000..1_000_010);
     assert!(got.iter().map(|r| number(r)).eq(expected), "acked {acked}, then the ten that waited");
-    assert_eq!(line.publish(name("s"), 900, &[b"x"]).await.code, None, "the shard takes more");
+    assert_eq!(line.publish("s", 900, &[b"x"]).await.code, None, "the shard takes more");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,7 +132,7 @@ async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
     let shed = || cluster.broker.metric("felix_publish_shed_total").unwrap_or(0);
     let waiting = &mut waiting;
     until("shed", async || {
-        waiting.write(&publish(name("s"), None, None, &[&[9; 32 << 10]])).await;
+        waiting.write(&publish("s", None, None, &[&[9; 32 << 10]])).await;
         shed() >= 15
     })
     .await;
@@ -156,7 +153,7 @@ async fn dropping(policy: &str) -> Vec<u64> {
     let mut line = publisher.authed(TENANT, &cluster.token).await;
 
     for id in 0..DROPPING_RECORDS {
-        assert_eq!(line.publish(name("s"), id + 1, &[&[1; 20_000]]).await.code, None);
+        assert_eq!(line.publish("s", id + 1, &[&[1; 20_000]]).await.code, None);
     }
     // The counter shows the drops while the subscription is still open.
     let counted = || cluster.broker.metric("felix_subscribe_dropped_total").unwrap_or(0);
@@ -171,11 +168,8 @@ async fn dropping(policy: &str) -> Vec<u64> {
     })
     .await;
     // It catches up and is live again.
-    assert_eq!(line.publish(name("s"), DROPPING_RECORDS + 1, &[b"again"]).await.code, None);
-    match within("a record after the drops", events.next()).await {
-        Event::Batch(base, records) => assert_eq!((base, &records[0][..]), (DROPPING_RECORDS, &b"again"[..])),
-        other => panic!("{other:?}"),
-    }
+    assert_eq!(line.publish("s", DROPPING_RECORDS + 1, &[b"again"]).await.code, None);
+    assert_eq!(events.records(DROPPING_RECORDS, 1).await[0], "again");
 
     assert!(offsets.windows(2).all(|pair| pair[0] < pair[1]), "in order, once: {offsets:?}");
     assert_eq!(offsets.len() as u64 + counted(), DROPPING_RECORDS, "{} came", offsets.len());
@@ -210,7 +204,7 @@ async fn two_subscribers_of_different_speed_each_get_their_own() {
         }
     });
     for id in 0..1_000 {
-        assert_eq!(line.publish(name("s"), id + 1, &[&[2; 2_000]]).await.code, None);
+        assert_eq!(line.publish("s", id + 1, &[&[2; 2_000]]).await.code, None);
         fast.records(id, 1).await;
     }
     within("the slow one", slow_task).await.expect("the slow one gets every record");
@@ -223,22 +217,18 @@ async fn a_tenant_that_floods_leaves_the_other_its_share() {
     let flooder = cluster.control_plane.tenant("flood");
     assert!(cluster.control_plane.try_create("flood", &stream_row("f", 2)) < 300);
     let good = Good::start(&cluster, "good").await;
-    let mut floods = Vec::new();
+    let mut floods = JoinSet::new();
     for i in 0..4 {
         let client = cluster.client().await;
         client.until_served(&cluster.broker, "flood", &flooder, "f").await;
         let token = flooder.clone();
-        floods.push(tokio::spawn(async move {
+        floods.spawn(async move {
             let mut line = client.authed("flood", &token).await;
             let key = [i];
-            let frame = publish(("flood", "default", "f"), Some(&key), None, &[&[1_u8; 4_096][..]; 16]);
+            let frame = publish_in("flood", "f", Some(&key), None, &[&[1_u8; 4_096][..]; 16]);
             while line.send.write_all(&frame).await.is_ok() {}
-        }));
+        });
     }
-    let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
-    until("a flood", async || written() > 5_000).await;
+    cluster.broker.until_metric("felix_publish_written_total", 5_001..).await;
     good.stop().await;
-    for flood in floods {
-        flood.abort();
-    }
 }

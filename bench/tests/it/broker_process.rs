@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use crate::support::broker::Broker;
-use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::cluster::{TENANT, TestCluster};
 use crate::support::control_plane::ControlPlane;
 use crate::support::good::Good;
 use crate::support::raw::{Event, Raw, application_close, publish};
@@ -16,10 +16,6 @@ use crate::support::until;
 use felix_harness::{Process, wait_for};
 use rcgen::KeyPair;
 use serde_json::json;
-
-fn name(stream: &str) -> (&str, &str, &str) {
-    (TENANT, NAMESPACE, stream)
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
@@ -45,7 +41,7 @@ async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
             loop {
                 while sent < acked + 16 {
                     sent += 1;
-                    let frame = publish(name("s"), None, Some(sent), &[&[1; 1_000]]);
+                    let frame = publish("s", None, Some(sent), &[&[1; 1_000]]);
                     if line.send.write_all(&frame).await.is_err() {
                         break;
                     }
@@ -58,8 +54,7 @@ async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
             }
         }));
     }
-    let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
-    until("load", async || written() > 3_000).await;
+    cluster.broker.until_metric("felix_publish_written_total", 3_001..).await;
     cluster.broker.stop();
     let mut acked = 0;
     for writer in writers {
@@ -88,10 +83,9 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
     // Publishes pile up behind the subscriber, acked ones and others.
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
-    let frame = publish(name("s"), None, Some(1), &[&[1; 20_000]]);
+    let frame = publish("s", None, Some(1), &[&[1; 20_000]]);
     let writing = tokio::spawn(async move { while line.send.write_all(&frame).await.is_ok() {} });
-    let parked = || cluster.broker.metric("felix_broker_ingress_queue_depth");
-    until("parked publishes", async || parked() > Some(20)).await;
+    cluster.broker.until_metric("felix_broker_ingress_queue_depth", 21..).await;
     cluster.broker.stop();
     writing.abort();
 }
@@ -101,19 +95,19 @@ async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it(
     let mut cluster = TestCluster::start(&[]);
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
-    assert_eq!(line.publish(name("s"), 1, &[b"x"]).await.code, None);
+    assert_eq!(line.publish("s", 1, &[b"x"]).await.code, None);
     let before = cluster.broker.addr;
     cluster.broker.restart();
     assert_eq!(cluster.broker.addr, before);
     // A packet of the old connection is answered by a stateless reset, sooner than the idle timeout would end it.
     let sent_at = Instant::now();
-    line.write(&publish(name("s"), None, Some(2), &[b"y"])).await;
+    line.write(&publish("s", None, Some(2), &[b"y"])).await;
     let closed = client.closed().await;
     assert!(matches!(closed, quinn::ConnectionError::Reset), "{closed:?} after {:?}", sent_at.elapsed());
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     client.until_served(&cluster.broker, TENANT, &cluster.token, "s").await;
-    assert_eq!(line.publish(name("s"), 3, &[b"z"]).await.code, None);
+    assert_eq!(line.publish("s", 3, &[b"z"]).await.code, None);
     let (reply, _) = client.subscribe(&cluster.token, "s", 0, json!({"offset": 0})).await;
     assert_eq!(reply["type"], "subscribed", "offsets begin again: {reply}");
 }
@@ -144,7 +138,7 @@ async fn one_port_serves_ipv6_and_ipv4() {
     let mut by_v4 = v4.events(&cluster.token, "s", 0, "latest").await;
     for (id, client) in [&v4, &v6, &v4].into_iter().enumerate() {
         let mut line = client.authed(TENANT, &cluster.token).await;
-        assert_eq!(line.publish(name("s"), 1, &[&[id as u8; 5_000]]).await.code, None);
+        assert_eq!(line.publish("s", 1, &[&[id as u8; 5_000]]).await.code, None);
         assert_eq!(by_v6.records(id as u64, 1).await, by_v4.records(id as u64, 1).await);
     }
 }

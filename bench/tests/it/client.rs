@@ -1,12 +1,13 @@
 //! The SDK against a real broker on four cores: acknowledged or not, keyed over four shards, read from either end,
 //! through the broker's death, token expiry, and a reader that does not keep up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::support::dev::{Dev, Read, client_of};
 use crate::support::{DEADLINE, until};
 use felix_sdk::{AckMode, BatchLimits, Bytes, KeyMapping, Published, Start, TryPublishError, shard_for};
+use futures::future::try_join_all;
 
 const SHARDS: u32 = 4;
 /// Small enough that the records of all a shard's keys fit in its replay buffer.
@@ -34,10 +35,7 @@ async fn publish(dev: &Dev, round: &str, ack: AckMode) -> Vec<Published> {
     for number in 0..RECORDS {
         receipts.push(publisher.send(record(round, number), key(number)).await.unwrap());
     }
-    let mut published = Vec::new();
-    for receipt in receipts {
-        published.push(receipt.await.unwrap());
-    }
+    let published = try_join_all(receipts).await.unwrap();
     publisher.close().await.unwrap();
     client.close().await;
     published
@@ -114,10 +112,7 @@ async fn thousands_of_shards_are_published_to_and_read_by_one_client() {
         let text = Bytes::from(number.to_string());
         receipts.push(publisher.send(text.clone(), text).await.unwrap());
     }
-    let mut shards = std::collections::BTreeSet::new();
-    for receipt in receipts {
-        shards.insert(receipt.await.unwrap().shard);
-    }
+    let shards = BTreeSet::from_iter(try_join_all(receipts).await.unwrap().iter().map(|ack| ack.shard));
     // More shards than four connections, one per core, have streams for.
     assert!(shards.len() > 4_000, "{}", shards.len());
     let mut read = Read::default();

@@ -276,6 +276,11 @@ async fn read_incarnation(client: &Client, mark: &str, ends: &BTreeMap<u32, u64>
     }
 }
 
+/// Whether a program succeeds on a path.
+fn run(program: &str, flags: &[&str], path: &Path) -> bool {
+    Command::new(program).args(flags).arg(path).output().is_ok_and(|output| output.status.success())
+}
+
 /// A file system of its own. Unmounted when dropped.
 struct Volume {
     root: PathBuf,
@@ -287,9 +292,8 @@ impl Volume {
         let (image, root) = (folder.join("image"), folder.join("volume"));
         fs::create_dir_all(&root).unwrap();
         fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
-        let succeeds = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
-        let ok = succeeds(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))
-            && succeeds(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&root));
+        let ok = run("mkfs.ext4", &["-q", "-F", "-m", "0"], &image)
+            && run("mount", &["-o", "loop", image.to_str().unwrap()], &root);
         assert!(ok, "cannot mount a loop device");
         Volume { root }
     }
@@ -297,16 +301,14 @@ impl Volume {
     /// A tmpfs of 64 MiB.
     fn tmpfs(root: PathBuf) -> Volume {
         fs::create_dir_all(&root).unwrap();
-        let mount =
-            Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "felix-test"]).arg(&root).output();
-        assert!(mount.is_ok_and(|output| output.status.success()), "cannot mount a tmpfs");
+        let ok = run("mount", &["-t", "tmpfs", "-o", "size=64m", "felix-test"], &root);
+        assert!(ok, "cannot mount a tmpfs");
         Volume { root }
     }
 
     fn free_bytes(&self) -> u64 {
-        let said = Command::new("stat").args(["-f", "-c", "%a %S"]).arg(&self.root).output().unwrap();
-        let text = String::from_utf8(said.stdout).unwrap();
-        text.split_whitespace().map(|number| number.parse::<u64>().unwrap()).product()
+        let space = rustix::fs::statvfs(&self.root).unwrap();
+        space.f_bavail * space.f_frsize
     }
 
     /// Fills the volume completely.
@@ -326,7 +328,7 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         // Unmount lazily, because the broker may briefly outlive a failed test.
-        let _ = Command::new("umount").arg("-l").arg(&self.root).status();
+        run("umount", &["-l"], &self.root);
     }
 }
 
@@ -507,10 +509,7 @@ mod privileged_mount {
             cluster.broker.start();
             // The previous run's slots make room for this run's. If something else takes that space, the broker has nowhere
             // to record a deletion.
-            until("the slots of both cores", async || {
-                cluster.broker.metric("felix_log_commit_slots_ready") >= Some(2)
-            })
-            .await;
+            cluster.broker.until_metric("felix_log_commit_slots_ready", 2..).await;
             let client = cluster.sdk_client().await;
             volume.take_all();
             let refusal = fill(&client, "kept", &mut kept).await;

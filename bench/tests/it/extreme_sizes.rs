@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::control_plane::stream_row;
 use crate::support::good::Good;
-use crate::support::raw::{Event, Raw, publish};
+use crate::support::raw::{Raw, publish};
 use crate::support::{until, within};
 use bytes::Bytes;
 use felix_wire::routing::{KeyMapping, shard_for};
@@ -33,13 +33,12 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
     for shard in 0..width {
         readers.push(client.events(&cluster.token, "s", shard, "latest").await);
     }
-    let name = (TENANT, NAMESPACE, "s");
     let mut line = client.authed(TENANT, &cluster.token).await;
     let mut expected: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
     let keys: [Option<&[u8]>; 5] = [None, Some(b""), Some(b"k0"), Some(&[0; 300]), Some(b"\xff")];
     for (i, key) in keys.into_iter().enumerate() {
         let records: [&[u8]; 3] = [b"", &[u8::try_from(i).unwrap()], b""];
-        line.write(&publish(name, key, Some(i as u64 + 1), &records)).await;
+        line.write(&publish("s", key, Some(i as u64 + 1), &records)).await;
         assert_eq!(line.ack().await.code, None, "{key:?}");
         let shard = shard_for(key, width, mapping).0;
         expected.entry(shard).or_default().extend(records.map(Bytes::copy_from_slice));
@@ -75,14 +74,14 @@ async fn names_may_be_249_bytes_long_and_no_longer() {
     let client = cluster.client().await;
     let (_, events) = client.subscribe(&cluster.token, &longest, 0, json!("earliest")).await;
     let mut line = client.authed(TENANT, &cluster.token).await;
-    assert_eq!(line.publish((TENANT, NAMESPACE, &longest), 1, &[b"x"]).await.code, None);
+    assert_eq!(line.publish(&longest, 1, &[b"x"]).await.code, None);
     assert_eq!(&events.unwrap().records(0, 1).await[0][..], b"x");
     for stream in [too_long.as_str(), "", "no/slash", &"n".repeat(60_000)] {
-        let ack = line.publish((TENANT, NAMESPACE, stream), 2, &[b"x"]).await;
+        let ack = line.publish(stream, 2, &[b"x"]).await;
         // A name that no permission can match is treated like a missing stream.
         assert!(matches!(ack.code, Some(NOT_FOUND | 2)), "{} bytes: {ack:?}", stream.len());
     }
-    assert_eq!(line.publish((TENANT, NAMESPACE, &longest), 3, &[b"y"]).await.code, None);
+    assert_eq!(line.publish(&longest, 3, &[b"y"]).await.code, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,12 +91,11 @@ async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
     let client = cluster.client().await;
     let (width, mapping) = shape(&client, &cluster.token, "wide").await;
     assert_eq!(width, 4_096);
-    let name = (TENANT, NAMESPACE, "wide");
     let mut line = client.authed(TENANT, &cluster.token).await;
     let mut by_shard: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
     for i in 0..2_000_u64 {
         let key = format!("key-{i}");
-        line.write(&publish(name, Some(key.as_bytes()), Some(i + 1), &[key.as_bytes()])).await;
+        line.write(&publish("wide", Some(key.as_bytes()), Some(i + 1), &[key.as_bytes()])).await;
         let shard = shard_for(Some(key.as_bytes()), width, mapping).0;
         by_shard.entry(shard).or_default().push(Bytes::from(key));
         if i % 100 == 99 {
@@ -135,7 +133,7 @@ async fn a_thousand_connections_at_once_are_all_served() {
             let client = Raw::connect(addr, &certificate).await.expect("a connection");
             let mut line = client.authed(TENANT, &token).await;
             drop(permit);
-            let ack = line.publish((TENANT, NAMESPACE, "s"), i, &[&i.to_be_bytes()]).await;
+            let ack = line.publish("s", i, &[&i.to_be_bytes()]).await;
             assert_eq!((ack.code, ack.request_id), (None, i));
             (client, line)
         }));
@@ -144,27 +142,22 @@ async fn a_thousand_connections_at_once_are_all_served() {
     for task in tasks {
         held.push(within("a client", task).await.unwrap());
     }
-    until("a thousand connections", async || cluster.broker.metric("felix_connections") >= Some(1_000)).await;
+    cluster.broker.until_metric("felix_connections", 1_000..).await;
     // All still work while all are open.
     for (i, (_, line)) in held.iter_mut().enumerate() {
-        assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 10_000 + i as u64, &[b"x"]).await.code, None);
+        assert_eq!(line.publish("s", 10_000 + i as u64, &[b"x"]).await.code, None);
     }
     good.stop().await;
     let reader = cluster.client().await;
     let mut events = reader.events(&cluster.token, "s", 0, "earliest").await;
     let mut seen = 0;
     while seen < 1_000 {
-        match within("what the ring holds", events.next()).await {
-            Event::Batch(base, records) => {
-                assert!(base >= 976, "the ring holds the newest 1,024 of 2,000: {base}");
-                seen += records.len();
-            }
-            other => panic!("{other:?}"),
-        }
+        let (base, records) = events.batch().await;
+        assert!(base >= 976, "the ring holds the newest 1,024 of 2,000: {base}");
+        seen += records.len();
     }
     held.clear();
-    until("connections gone", async || matches!(cluster.broker.metric("felix_connections"), Some(..=1)))
-        .await;
+    cluster.broker.until_metric("felix_connections", ..=1).await;
 }
 
 mod slow {
@@ -191,7 +184,7 @@ mod slow {
             let line = &mut line;
             until("published", async || {
                 id += 1;
-                let ack = line.publish((TENANT, NAMESPACE, name), id, &[name.as_bytes()]).await;
+                let ack = line.publish(name, id, &[name.as_bytes()]).await;
                 ack.code.is_none()
             })
             .await;
@@ -204,10 +197,7 @@ mod slow {
         }
         // All of them are live at once.
         for (i, (name, events)) in names.iter().zip(&mut readers).enumerate().step_by(37) {
-            assert_eq!(
-                line.publish((TENANT, NAMESPACE, name), 2_000_000 + i as u64, &[b"more"]).await.code,
-                None
-            );
+            assert_eq!(line.publish(name, 2_000_000 + i as u64, &[b"more"]).await.code, None);
             assert_eq!(&events.records(1, 1).await[0][..], b"more");
         }
     }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use felix_sdk::{Client, Compression, Filter, Item, Offset, PageLimits, Record, Start, Subscription};
+use futures::future::try_join_all;
 
 use crate::support::dev::Dev;
 use crate::support::within;
@@ -23,9 +24,7 @@ async fn publish(client: &Client, stream: &str, compression: Compression, number
     for number in numbers {
         receipts.push(publisher.send_record(&record(number)).await.unwrap());
     }
-    for receipt in receipts {
-        receipt.await.unwrap();
-    }
+    try_join_all(receipts).await.unwrap();
 }
 
 async fn open(client: &Client, stream: &str, start: Start, filter: &Filter) -> Subscription {

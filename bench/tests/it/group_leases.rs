@@ -9,6 +9,7 @@ use crate::support::queue::Queue;
 use crate::support::{until, within};
 use felix_harness::Observation;
 use felix_sdk::{Bytes, Client, Delivery, ErrorCode, Group, Publisher, RequestError, Settle, WorkerReport};
+use futures::future::try_join_all;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -58,9 +59,7 @@ async fn publish(publisher: &Publisher, numbers: std::ops::Range<usize>) {
         let key = format!("key {number}");
         receipts.push(publisher.send(number.to_string(), Bytes::from(key)).await.unwrap());
     }
-    for receipt in receipts {
-        receipt.await.unwrap();
-    }
+    try_join_all(receipts).await.unwrap();
 }
 
 /// How many shards each member holds.

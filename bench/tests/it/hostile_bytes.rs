@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
 use crate::support::raw::{Line, application_close, auth, frame, json_frame, publish};
-use crate::support::{seed, until, within};
+use crate::support::{seed, within};
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use serde_json::{Value, json};
 
-const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
 /// Close code for too many violations.
 const CLOSE_PROTOCOL: u64 = 2;
 
@@ -46,7 +45,7 @@ async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
     line.write(&header).await;
     line.ends_after_error().await;
     let mut still = client.authed(TENANT, &cluster.token).await;
-    assert_eq!(still.publish(NAME, 1, &[b"x"]).await.code, None, "the connection lives");
+    assert_eq!(still.publish("s", 1, &[b"x"]).await.code, None, "the connection lives");
     good.stop().await;
 }
 
@@ -66,7 +65,7 @@ async fn deep_nesting_in_the_first_message_is_refused() {
     }
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
-    assert_eq!(line.publish(NAME, 1, &[b"x"]).await.code, None);
+    assert_eq!(line.publish("s", 1, &[b"x"]).await.code, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,10 +78,10 @@ async fn unknown_flags_cost_the_frame_and_are_silent_on_a_publish_stream() {
     assert_eq!(code(&reply), "invalid_request");
     assert!(is_served(&mut control).await, "the stream goes on behind the body");
     let mut publisher = client.authed(TENANT, &cluster.token).await;
-    assert_eq!(publisher.publish(NAME, 1, &[b"a"]).await.request_id, 1);
+    assert_eq!(publisher.publish("s", 1, &[b"a"]).await.request_id, 1);
     publisher.write(&frame(0x8000, &[7; 300])).await;
     assert_eq!(
-        publisher.publish(NAME, 2, &[b"b"]).await.request_id,
+        publisher.publish("s", 2, &[b"b"]).await.request_id,
         2,
         "the next reply is the next publish's"
     );
@@ -93,7 +92,7 @@ async fn a_frame_in_the_wrong_state_is_answered_with_its_code() {
     let cluster = TestCluster::start(&[]);
     let client = cluster.client().await;
     let mut early = client.open().await;
-    early.write(&publish(NAME, None, Some(1), &[b"x"])).await;
+    early.write(&publish("s", None, Some(1), &[b"x"])).await;
     let reply = early.json().await;
     assert_eq!(reply["type"], "error");
     early.ends().await;
@@ -159,7 +158,7 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
         let client = cluster.client().await;
         for way in 0..6_u32 {
             let mut line = client.authed(TENANT, &cluster.token).await;
-            let whole = publish(NAME, None, Some(1), &[&[7; 20_000]]);
+            let whole = publish("s", None, Some(1), &[&[7; 20_000]]);
             match (way + round) % 6 {
                 0 => {
                     line.write(&whole[..whole.len() - 1]).await;
@@ -193,8 +192,7 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
         }
         drop(client);
     }
-    until("connections gone", async || matches!(cluster.broker.metric("felix_connections"), Some(..=2)))
-        .await;
+    cluster.broker.until_metric("felix_connections", ..=2).await;
     let subscriptions = cluster.broker.metric("felix_sub_active");
     assert_eq!(subscriptions, Some(1), "only the good client's");
     good.stop().await;
@@ -236,7 +234,7 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
     }
     let read = read();
     good.stop().await;
-    until("connections gone", async || cluster.broker.metric("felix_connections") == Some(0)).await;
+    cluster.broker.until_metric("felix_connections", 0..=0).await;
     let after = cluster.broker.memory_mib();
     eprintln!("{connections} connections, {read} frames read, memory {before} -> {after} MiB");
     assert!(after < before + 96, "memory {before} -> {after} MiB");
@@ -245,8 +243,8 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
 /// Something between a valid frame and noise.
 fn random_frame(rng: &mut StdRng, token: &str) -> Vec<u8> {
     let mut bytes = match rng.random_range(0..100) {
-        0..60 => publish(NAME, None, rng.random::<bool>().then(|| rng.random()), &[&[1; 30]]).to_vec(),
-        60..70 => frame(0x0041, &publish(NAME, Some(b"k"), None, &[b"1", b""])[12..]),
+        0..60 => publish("s", None, rng.random::<bool>().then(|| rng.random()), &[&[1; 30]]).to_vec(),
+        60..70 => frame(0x0041, &publish("s", Some(b"k"), None, &[b"1", b""])[12..]),
         70..72 => {
             let mut payload = vec![0; rng.random_range(0..200)];
             rng.fill_bytes(&mut payload);
@@ -296,7 +294,7 @@ async fn a_frame_that_trickles_in_ends_its_stream() {
     let cluster = TestCluster::start(&[]);
     let client = cluster.client().await;
     let mut slow = client.authed(TENANT, &cluster.token).await;
-    let whole = publish(NAME, None, Some(1), &[&[1; 30_000]]);
+    let whole = publish("s", None, Some(1), &[&[1; 30_000]]);
     slow.write(&whole[..100]).await;
     // Kept alive by another stream; a byte now and then does not help the slow one.
     let mut busy = client.authed(TENANT, &cluster.token).await;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::support::cluster::{NAMESPACE, TENANT};
 use crate::support::issuer::{Issuer, Signer, claims, now_s};
-use crate::support::raw::{Event, Line, Raw, application_close, auth};
+use crate::support::raw::{Event, Line, Raw, application_close, auth, publish_in};
 use crate::support::within;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,7 +13,6 @@ use felix_control::Claims;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 
-const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
 /// The numbers of `unauthenticated` and `forbidden` in binary acks.
 const UNAUTHENTICATED: u16 = 1;
 const FORBIDDEN: u16 = 2;
@@ -121,7 +120,8 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
     for (tenant, stream) in [(TENANT, "s"), (TENANT, "missing"), ("other", "s")] {
         let mut texts = Vec::new();
         let mut line = client.authed(TENANT, &token).await;
-        let ack = line.publish((tenant, NAMESPACE, stream), 1, &[b"x"]).await;
+        line.write(&publish_in(tenant, stream, None, Some(1), &[b"x"])).await;
+        let ack = line.ack().await;
         assert_eq!(ack.code, Some(FORBIDDEN), "publish to {tenant}/{stream}");
         texts.push(ack.message);
         let mut line = client.authed(TENANT, &token).await;
@@ -159,7 +159,7 @@ async fn publish_until_refused(line: &mut Line) -> Refused {
     let (mut acked, mut accepted) = (0_u64, Vec::new());
     loop {
         let sent = SystemTime::now();
-        if let Some(code) = line.publish(NAME, acked + 1, &[&acked.to_be_bytes()]).await.code {
+        if let Some(code) = line.publish("s", acked + 1, &[&acked.to_be_bytes()]).await.code {
             return Refused { acked, code, accepted };
         }
         acked += 1;
@@ -209,7 +209,7 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
     // Records published after the expiry must not reach the reader.
     tokio::time::sleep(Duration::from_millis(500)).await;
     for id in 1..=5 {
-        assert_eq!(steady.publish(NAME, id, &[b"later"]).await.code, None);
+        assert_eq!(steady.publish("s", id, &[b"later"]).await.code, None);
     }
     let (delivered, last) = reading.await.unwrap();
     assert_eq!(last["type"], "shard_moved", "{last}");
@@ -226,7 +226,7 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
     let (reply, events) = again.subscribe(&token, "s", 0, start).await;
     assert_eq!(reply["start_offset"], delivered);
     events.unwrap().records(delivered, (acked + 5 - delivered) as usize).await;
-    assert_eq!(steady.publish(NAME, 6, &[b"x"]).await.code, None, "the other identity is not touched");
+    assert_eq!(steady.publish("s", 6, &[b"x"]).await.code, None, "the other identity is not touched");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -241,7 +241,7 @@ async fn a_newer_token_on_another_stream_extends_the_identity_and_replaces_its_r
     let past = at(exp + LEEWAY_S + 2);
     let mut number = 0;
     while SystemTime::now() < past {
-        let ack = line.publish(NAME, number + 1, &[b"x"]).await;
+        let ack = line.publish("s", number + 1, &[b"x"]).await;
         assert_eq!(ack.code, None, "{ack:?}");
         number += 1;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -251,7 +251,7 @@ async fn a_newer_token_on_another_stream_extends_the_identity_and_replaces_its_r
     let narrow = vec![format!("stream.subscribe:stream:{TENANT}/*/*")];
     let narrow = Claims { perms: narrow, exp: now_s() + 7_200, ..claims("app") };
     client.authed(TENANT, &issuer.signer.sign(&narrow)).await;
-    assert_eq!(line.publish(NAME, number + 1, &[b"x"]).await.code, Some(FORBIDDEN));
+    assert_eq!(line.publish("s", number + 1, &[b"x"]).await.code, Some(FORBIDDEN));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -262,7 +262,7 @@ async fn a_token_for_all_time_is_a_token() {
         let token = issuer.signer.sign(&Claims { exp, ..claims("for ever") });
         for _ in 0..2 {
             let mut line = client.authed(TENANT, &token).await;
-            assert_eq!(line.publish(NAME, 1, &[b"x"]).await.code, None);
+            assert_eq!(line.publish("s", 1, &[b"x"]).await.code, None);
         }
     }
     // The broker still serves requests after it has checked its deadlines a few more times.
@@ -274,6 +274,6 @@ async fn a_token_for_all_time_is_a_token() {
         || began.elapsed().as_millis() < 300
     {
         number += 1;
-        assert_eq!(line.publish(NAME, number, &[b"x"]).await.code, None);
+        assert_eq!(line.publish("s", number, &[b"x"]).await.code, None);
     }
 }

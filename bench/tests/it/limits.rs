@@ -4,20 +4,19 @@ use crate::support;
 
 use std::time::{Duration, Instant};
 
-use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
-use crate::support::raw::{Event, application_close, json_frame, publish};
+use crate::support::cluster::{TENANT, TestCluster};
+use crate::support::raw::{application_close, json_frame, publish};
 use crate::support::{until, within};
 use felix_wire::frame::FrameHeader;
 use serde_json::json;
 
-const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
 const INVALID_REQUEST: u16 = 4;
 const LIMIT_EXCEEDED: u16 = 11;
 const FRAME_MAX: usize = 16 << 20;
 
 /// Bytes of a publish frame's payload before its only record.
 fn head_bytes() -> usize {
-    publish(NAME, None, Some(1), &[b""]).len() - felix_wire::frame::HEADER_LEN
+    publish("s", None, Some(1), &[b""]).len() - felix_wire::frame::HEADER_LEN
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,14 +26,14 @@ async fn a_frame_of_sixteen_mebibytes_is_delivered_and_one_byte_more_is_refused_
     let mut events = client.events(&cluster.token, "s", 0, "latest").await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     let big: Vec<u8> = (0..FRAME_MAX - head_bytes()).map(|i| (i / 7) as u8).collect();
-    assert_eq!(line.publish(NAME, 1, &[&big]).await.code, None);
+    assert_eq!(line.publish("s", 1, &[&big]).await.code, None);
     let got = events.records(0, 1).await;
     assert!(got[0] == big, "every byte");
     // The same size again in many records.
     let part = vec![9; 100_000];
     let count = (FRAME_MAX - head_bytes()) / (part.len() + 4);
     let parts: Vec<&[u8]> = std::iter::repeat_n(&part[..], count).collect();
-    assert_eq!(line.publish(NAME, 2, &parts).await.code, None);
+    assert_eq!(line.publish("s", 2, &parts).await.code, None);
     let got = events.records(1, count).await;
     assert!(got.iter().all(|record| record[..] == part[..]));
     let mut other = client.authed(TENANT, &cluster.token).await;
@@ -43,7 +42,7 @@ async fn a_frame_of_sixteen_mebibytes_is_delivered_and_one_byte_more_is_refused_
     let reply = other.json().await;
     assert_eq!(reply["code"], "limit_exceeded", "{reply}");
     other.ends().await;
-    assert_eq!(line.publish(NAME, 3, &[b"x"]).await.code, None, "the connection lives");
+    assert_eq!(line.publish("s", 3, &[b"x"]).await.code, None, "the connection lives");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,20 +51,20 @@ async fn batches_and_keys_have_their_bounds() {
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     let most: Vec<&[u8]> = vec![b""; 65_536];
-    assert_eq!(line.publish(NAME, 1, &most).await.code, None);
+    assert_eq!(line.publish("s", 1, &most).await.code, None);
     let over: Vec<&[u8]> = vec![b""; 65_537];
-    assert_eq!(line.publish(NAME, 2, &over).await.code, Some(LIMIT_EXCEEDED));
-    assert_eq!(line.publish(NAME, 3, &[]).await.code, Some(INVALID_REQUEST), "an empty batch");
-    line.write(&publish(NAME, Some(&[7; 65_535]), Some(4), &[b"x"])).await;
+    assert_eq!(line.publish("s", 2, &over).await.code, Some(LIMIT_EXCEEDED));
+    assert_eq!(line.publish("s", 3, &[]).await.code, Some(INVALID_REQUEST), "an empty batch");
+    line.write(&publish("s", Some(&[7; 65_535]), Some(4), &[b"x"])).await;
     assert_eq!(line.ack().await.code, None, "the longest key");
     // A record count that the bytes cannot hold is refused before anything is reserved for it.
-    let mut lie = publish(NAME, None, Some(5), &[b"x"]);
+    let mut lie = publish("s", None, Some(5), &[b"x"]);
     let at = lie.len() - 4 - 1 - 4;
     lie[at..at + 4].copy_from_slice(&u32::MAX.to_be_bytes());
     line.write(&lie).await;
     let ack = line.ack().await;
     assert_eq!((ack.request_id, ack.code), (5, Some(INVALID_REQUEST)));
-    assert_eq!(line.publish(NAME, 6, &[b"x"]).await.code, None);
+    assert_eq!(line.publish("s", 6, &[b"x"]).await.code, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,10 +78,7 @@ async fn an_address_gets_so_many_connections_and_room_comes_back() {
         let refused = cluster.broker.connect().await.err();
         assert!(matches!(refused, Some(quinn::ConnectionError::ConnectionClosed(_))), "{refused:?}");
     }
-    until("refusals counted", async || {
-        cluster.broker.metric("felix_quic_connections_refused_total") >= Some(5)
-    })
-    .await;
+    cluster.broker.until_metric("felix_quic_connections_refused_total", 5..).await;
     for client in held.drain(..5) {
         client.conn.close(0_u32.into(), b"");
     }
@@ -187,7 +183,7 @@ async fn a_start_outside_the_ring_is_refused_with_the_valid_end() {
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     for id in 1..=300 {
-        line.publish((TENANT, NAMESPACE, "good"), id, &[b"x"]).await;
+        line.publish("good", id, &[b"x"]).await;
     }
     for (offset, reason, available) in [(1, "too_old", 200), (301, "in_future", 300)] {
         let (reply, _) = client.subscribe(&cluster.token, "good", 0, json!({"offset": offset})).await;
@@ -197,9 +193,6 @@ async fn a_start_outside_the_ring_is_refused_with_the_valid_end() {
     assert_eq!(reply["start_offset"], 200);
     let mut events = events.unwrap();
     assert_eq!(events.records(200, 100).await.len(), 100);
-    assert_eq!(line.publish((TENANT, NAMESPACE, "good"), 301, &[b"next"]).await.code, None);
-    match within("the next record", events.next()).await {
-        Event::Batch(300, records) => assert_eq!(&records[0][..], b"next"),
-        other => panic!("{other:?}"),
-    }
+    assert_eq!(line.publish("good", 301, &[b"next"]).await.code, None);
+    assert_eq!(events.records(300, 1).await[0], "next");
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use felix_sdk::{Bytes, Client, Deadlines, ErrorCode, Poll, Start, SubscribeError, Subscription};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -285,9 +285,7 @@ impl Crowd {
                 receipts.push(publisher.send(format!("{key} {round}"), Bytes::from(key)).await.unwrap());
             }
         }
-        for receipt in receipts {
-            receipt.await.unwrap();
-        }
+        try_join_all(receipts).await.unwrap();
     }
 }
 

@@ -117,10 +117,7 @@ async fn a_revoked_expired_closed_or_malformed_identity_ends_alone() {
     for client in [&revoked, &expired] {
         assert!(matches!(client.topology().await, Err(Error::Auth(_))));
     }
-    until("only one subscription is left", async || {
-        users.cluster.broker.metric("felix_sub_active") == Some(1)
-    })
-    .await;
+    users.cluster.broker.until_metric("felix_sub_active", 1..=1).await;
     round_trip(&good, &mut events).await;
     assert_eq!(users.client.connection_count(), 1);
     good.close().await;

@@ -1,17 +1,12 @@
 //! A single broker whose log is refused, whose drive hangs or fails, or that dies, and what health says about it.
 
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::process::Command;
 
 use felix_bench::binary;
 
-use super::{Volume, files, health, plain, publish, records};
+use super::{Volume, files, health, plain, publish, records, run};
 use crate::support::cluster::TestCluster;
-
-fn run(program: &str, flags: &[&str], path: &Path) -> bool {
-    Command::new(program).args(flags).arg(path).output().is_ok_and(|output| output.status.success())
-}
 
 /// A file system that completes no write until this is dropped.
 struct Frozen<'a>(&'a Volume);

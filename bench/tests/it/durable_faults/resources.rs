@@ -108,11 +108,11 @@ async fn running_out_of_descriptors_is_logged_once_shown_in_the_gauge_and_passes
     }
     // The metrics endpoint needs a descriptor too. The gauge stays down for a few seconds.
     set_soft_limit(512);
-    until("the gauge falls", async || cluster.broker.metric("felix_log_writable") == Some(0)).await;
+    cluster.broker.until_metric("felix_log_writable", 0..=0).await;
     let log = cluster.broker.log();
     let errors: Vec<&str> = log.lines().filter(|line| line.contains("no file descriptor left")).collect();
     assert!((1..=6).contains(&errors.len()) && errors[0].contains("LimitNOFILE"), "{log}");
-    until("the gauge recovers", async || cluster.broker.metric("felix_log_writable") == Some(1)).await;
+    cluster.broker.until_metric("felix_log_writable", 1..=1).await;
     publish_to_each(&client, &keys, 0).await;
     health(&cluster).recovers().await;
 }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde_json::json;
 
-use super::hostile_memory::{SLACK_MIB, peak_memory};
+use super::hostile_memory::{SLACK_MIB, assert_peak_below};
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::raw::{Raw, publish};
 
-const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "log");
+const STREAM: &str = "log";
 const CLIENT_MIB: u64 = 32;
 /// The log's buffers, with 32 MiB of `log_memory`.
 const LOG_MIB: u64 = 96;
@@ -31,12 +31,12 @@ async fn small_cluster() -> TestCluster {
         "--commit-slot-bytes=64MiB",
     ];
     let cluster = TestCluster::start(&flags);
-    cluster.durable_stream(NAME.2, 1);
+    cluster.durable_stream(STREAM, 1);
     let client = cluster.client().await;
-    client.until_served(&cluster.broker, TENANT, &cluster.token, NAME.2).await;
+    client.until_served(&cluster.broker, TENANT, &cluster.token, STREAM).await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     for number in 0..RECORDS {
-        assert_eq!(line.publish(NAME, number + 1, &[&record(number)]).await.code, None);
+        assert_eq!(line.publish(STREAM, number + 1, &[&record(number)]).await.code, None);
     }
     cluster
 }
@@ -44,7 +44,7 @@ async fn small_cluster() -> TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_replays_give_up_their_pages_and_miss_nothing() {
     let cluster = small_cluster().await;
-    let replay = async |client: &Raw| client.events(&cluster.token, NAME.2, 0, "earliest").await;
+    let replay = async |client: &Raw| client.events(&cluster.token, STREAM, 0, "earliest").await;
     let (before, mut stalled) = (cluster.broker.memory_mib(), Vec::new());
     for _ in 0..100 {
         let client = cluster.deaf_client().await;
@@ -52,8 +52,7 @@ async fn stalled_replays_give_up_their_pages_and_miss_nothing() {
     }
     let (client, expected) = (cluster.client().await, Vec::from_iter((0..RECORDS).map(record)));
     assert!(replay(&client).await.records(0, RECORDS as usize).await == expected);
-    let peak = peak_memory(&cluster).await;
-    assert!(peak < before + CLIENT_MIB + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + CLIENT_MIB + SLACK_MIB).await;
     assert!(cluster.broker.metric("felix_subscriptions_parked_total") > Some(50));
     // They stopped in the middle of their first frames.
     for (events, _) in stalled.iter_mut().step_by(20) {
@@ -70,7 +69,7 @@ async fn pages_of_many_readers_wait_their_turn() {
         let mut count = 0;
         while count < 5 {
             let request = json!({"type": "stream_read", "tenant_id": TENANT, "namespace": NAMESPACE,
-                "stream": NAME.2, "shard": 0, "from": count, "end": 5, "request_id": 1});
+                "stream": STREAM, "shard": 0, "from": count, "end": 5, "request_id": 1});
             let page = line.call(&request).await;
             count += page["records"].as_array().unwrap_or_else(|| panic!("{page}")).len();
         }
@@ -88,7 +87,7 @@ async fn publishers_of_large_frames_wait_their_turn() {
     let send = async |client: &Raw| {
         let mut line = client.authed(TENANT, &cluster.token).await;
         for id in 1..=2 {
-            line.write(&publish(NAME, None, Some(id), &[&payload])).await;
+            line.write(&publish(STREAM, None, Some(id), &[&payload])).await;
         }
         let acks = [line.ack().await, line.ack().await];
         assert!(acks.iter().all(|ack| ack.code.is_none()), "{acks:?}");
@@ -98,7 +97,6 @@ async fn publishers_of_large_frames_wait_their_turn() {
         join_all((0..STREAMS).map(|_| send(&client))).await;
     };
     join_all((0..60).map(|_| publisher())).await;
-    let peak = peak_memory(&cluster).await;
-    assert!(peak < before + CLIENT_MIB + LOG_MIB + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + CLIENT_MIB + LOG_MIB + SLACK_MIB).await;
     assert_eq!(cluster.broker.metric("felix_frames_given_up_total"), Some(0));
 }

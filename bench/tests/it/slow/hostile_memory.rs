@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
-use crate::support::raw::{Line, auth, client_config, frame, json_frame, publish, usual_transport};
+use crate::support::raw::{Line, Raw, auth, client_config, frame, json_frame, publish, usual_transport};
 use crate::support::{until, within};
 use felix_harness::Observation;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller};
 use serde_json::json;
+use tokio::task::JoinSet;
 
 /// An allowance for memory that a busy machine and the allocator hold temporarily, in MiB.
 pub(super) const SLACK_MIB: u64 = 48;
@@ -166,37 +167,35 @@ async fn strangers_with_half_a_frame_on_every_stream_hold_one_frame_each() {
     const CONNECTIONS: u64 = 200;
     let cluster = TestCluster::start(&["--auth-timeout-ms=60000"]);
     let before = cluster.broker.memory_mib();
-    let mut held = Vec::new();
+    let mut held = JoinSet::new();
     let almost = frame(0, &vec![b' '; 64 << 10]);
     for _ in 0..CONNECTIONS {
         let client = cluster.client().await;
         for _ in 0..16 {
             let line = client.open().await;
             let bytes = almost[..almost.len() - 1].to_vec();
-            held.push((client.clone(), tokio::spawn(write_and_hold(line, bytes))));
+            held.spawn(write_and_hold(client.clone(), line, bytes));
         }
     }
-    let peak = peak_memory(&cluster).await;
-    eprintln!("memory {before} -> {peak} MiB");
     // Each connection may hold its own state, its window, a partial frame and the last chunk read.
-    assert!(
-        peak < before + CONNECTIONS * (100 + 256 + 64 + 64) / 1_024 + SLACK_MIB,
-        "memory {before} -> {peak} MiB"
-    );
-    for (_, task) in &held {
-        task.abort();
-    }
+    assert_peak_below(&cluster, before + CONNECTIONS * (100 + 256 + 64 + 64) / 1_024 + SLACK_MIB).await;
 }
 
-/// Writes, and keeps both halves for ever.
-async fn write_and_hold(mut line: Line, bytes: Vec<u8>) {
+/// Writes, and keeps the connection and both halves of the stream for ever.
+async fn write_and_hold(client: Raw, mut line: Line, bytes: Vec<u8>) {
     let _ = line.send.write_all(&bytes).await;
     std::future::pending::<()>().await;
-    drop(line);
+    drop((line, client));
+}
+
+pub(super) async fn assert_peak_below(cluster: &TestCluster, limit_mib: u64) {
+    let peak = peak_memory(cluster).await;
+    eprintln!("memory peaked at {peak} of {limit_mib} MiB");
+    assert!(peak < limit_mib);
 }
 
 /// The broker's peak memory, once it has not grown for a second.
-pub(super) async fn peak_memory(cluster: &TestCluster) -> u64 {
+async fn peak_memory(cluster: &TestCluster) -> u64 {
     let mut peak = cluster.broker.memory_mib();
     let mut since = Instant::now();
     until("a steady state", async || {
@@ -234,7 +233,7 @@ async fn unread_replies(stopped: bool) {
     let request = json_frame(&request);
     // The first stream authenticates the connection; the others send auth and many requests, and read nothing.
     client.authed(TENANT, &cluster.token).await;
-    let mut held = Vec::new();
+    let mut held = JoinSet::new();
     for _ in 0..600 {
         let mut line = client.open().await;
         let mut bytes = hello.clone();
@@ -244,15 +243,10 @@ async fn unread_replies(stopped: bool) {
         if stopped {
             line.frames.recv.stop(0_u32.into()).unwrap();
         }
-        held.push(tokio::spawn(write_and_hold(line, bytes)));
+        held.spawn(write_and_hold(client.clone(), line, bytes));
     }
-    let peak = peak_memory(&cluster).await;
-    eprintln!("memory {before} -> {peak} MiB");
-    assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + SLACK_MIB).await;
     good.stop().await;
-    for task in held {
-        task.abort();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,13 +263,11 @@ async fn subscribers_that_never_read_share_what_they_hold() {
     let mut line = reader.authed(TENANT, &cluster.token).await;
     let record = vec![5; 64 << 10];
     for id in 0..1_000 {
-        assert_eq!(line.publish((TENANT, NAMESPACE, "s"), id + 1, &[&record]).await.code, None);
+        assert_eq!(line.publish("s", id + 1, &[&record]).await.code, None);
         events.records(id, 1).await;
     }
-    let peak = peak_memory(&cluster).await;
-    eprintln!("memory {before} -> {peak} MiB");
     // The ring, the newest frames that the queues share, and each connection's data in flight.
-    assert!(peak < before + 64 + 32 + 40 + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + 64 + 32 + 40 + SLACK_MIB).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -295,8 +287,7 @@ async fn names_that_cannot_exist_are_not_remembered() {
         assert_eq!(line.call(&publish).await["code"], "not_found");
         held.push(line);
     }
-    let peak = peak_memory(&cluster).await;
-    assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + SLACK_MIB).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -318,8 +309,7 @@ async fn streams_opened_and_abandoned_without_end_leave_nothing() {
             let _ = send.reset(1_u32.into());
         }
     }
-    let peak = peak_memory(&cluster).await;
-    assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, before + SLACK_MIB).await;
     good.stop().await;
     client.authed(TENANT, &cluster.token).await;
 }
@@ -328,27 +318,21 @@ async fn streams_opened_and_abandoned_without_end_leave_nothing() {
 async fn unfinished_frames_of_many_connections_stay_inside_the_budget() {
     let cluster = TestCluster::start(&["--memory=512MiB"]);
     let good = Good::start(&cluster, "good").await;
-    let before = cluster.broker.memory_mib();
-    let mut almost = publish((TENANT, NAMESPACE, "s"), None, Some(1), &[&vec![7; 15 << 20]]).to_vec();
+    let mut almost = publish("s", None, Some(1), &[&vec![7; 15 << 20]]).to_vec();
     almost.pop();
-    let mut held = Vec::new();
+    let mut held = JoinSet::new();
     for _ in 0..60 {
         let client = cluster.client().await;
         let line = client.authed(TENANT, &cluster.token).await;
-        held.push((client, tokio::spawn(write_and_hold(line, almost.clone()))));
+        held.spawn(write_and_hold(client, line, almost.clone()));
     }
-    let peak = peak_memory(&cluster).await;
-    eprintln!("memory {before} -> {peak} MiB");
-    assert!(peak < 512 + LOG_BUFFERS_MIB, "memory {before} -> {peak} MiB");
+    assert_peak_below(&cluster, 512 + LOG_BUFFERS_MIB).await;
     // A large frame that does arrive is still accepted.
     let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
-    let ack = line.publish((TENANT, NAMESPACE, "s"), 1, &[&vec![7; 10 << 20]]).await;
+    let ack = line.publish("s", 1, &[&vec![7; 10 << 20]]).await;
     assert_eq!(ack.code, None, "{ack:?}");
     good.stop().await;
-    for (_, task) in held {
-        task.abort();
-    }
 }
 
 mod long {
@@ -375,10 +359,10 @@ mod long {
         let mut peak = before;
         for round in 0..160 {
             for name in &names {
-                assert_eq!(line.publish((TENANT, NAMESPACE, name), 1, &[&record]).await.code, None);
+                assert_eq!(line.publish(name, 1, &[&record]).await.code, None);
             }
             // A client that reads is served throughout.
-            assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 1, &[&record]).await.code, None);
+            assert_eq!(line.publish("s", 1, &[&record]).await.code, None);
             events.records(round, 1).await;
             peak = peak.max(cluster.broker.memory_mib());
         }

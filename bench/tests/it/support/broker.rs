@@ -1,13 +1,15 @@
 //! `felix-broker` as a process, with the directory and the port that all of its starts share.
 //! Invariants: a broker that panicked, or exited without the test's doing, fails the test. A failed test keeps the directory.
 
+use std::fmt::Debug;
 use std::fs;
 use std::net::SocketAddr;
+use std::ops::RangeBounds;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 
 use felix_bench::binary;
-use felix_harness::{Server, wait_for};
+use felix_harness::{Server, until, wait_for};
 use tempfile::TempDir;
 
 use super::port::Port;
@@ -155,6 +157,12 @@ impl Broker {
     /// The sum over all cores of a metric, by its name without labels; `None` if it is missing.
     pub fn metric(&self, name: &str) -> Option<u64> {
         self.process().find_metric(name).map(|sum| sum as u64)
+    }
+
+    /// Waits until a metric is present and in this range.
+    pub async fn until_metric(&self, name: &str, wanted: impl RangeBounds<u64> + Debug) {
+        let is_reached = async || self.metric(name).is_some_and(|sum| wanted.contains(&sum));
+        until(&format!("{name} in {wanted:?}"), is_reached).await;
     }
 
     /// The directories of the logs on its disk, sorted.

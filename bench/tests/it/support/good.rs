@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
 
-use super::cluster::{NAMESPACE, TENANT, TestCluster};
-use super::raw::Event;
+use super::cluster::{TENANT, TestCluster};
 use super::{until, within};
 
 /// Between two publishes.
@@ -42,14 +41,13 @@ impl Good {
             while !stopped.load(Ordering::Relaxed) {
                 let began = Instant::now();
                 let number = took.len() as u64;
-                let ack =
-                    line.publish((TENANT, NAMESPACE, &name), number + 1, &[&number.to_be_bytes()]).await;
+                let ack = line.publish(&name, number + 1, &[&number.to_be_bytes()]).await;
                 assert_eq!((ack.code, ack.request_id), (None, number + 1), "{ack:?}");
                 took.push(began.elapsed());
                 count.store(number, Ordering::Relaxed);
                 tokio::time::sleep(PACE).await;
             }
-            let last = line.publish((TENANT, NAMESPACE, &name), took.len() as u64 + 1, &[b"last"]).await;
+            let last = line.publish(&name, took.len() as u64 + 1, &[b"last"]).await;
             assert_eq!(last.code, None);
             drop(writer);
             took
@@ -58,17 +56,12 @@ impl Good {
             let _connection = reader;
             let mut next = 0_u64;
             loop {
-                match within("an event for the good client", events.next()).await {
-                    Event::Batch(_, records) => {
-                        for record in records {
-                            if &record[..] == b"last" {
-                                return next;
-                            }
-                            assert_eq!(&record[..], &next.to_be_bytes(), "once and in order");
-                            next += 1;
-                        }
+                for record in events.batch().await.1 {
+                    if &record[..] == b"last" {
+                        return next;
                     }
-                    other => panic!("the good client's subscription: {other:?}"),
+                    assert_eq!(&record[..], &next.to_be_bytes(), "once and in order");
+                    next += 1;
                 }
             }
         });

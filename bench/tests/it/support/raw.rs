@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{AckOutcome, EventBatch, PublishAck, PublishHead, encode_publish};
+use felix_wire::client::{AckMode, AckOutcome, EventBatch, PublishAck, PublishHead, encode_publish};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameHeader, FrameReader};
@@ -18,11 +18,6 @@ use serde_json::{Value, json};
 use super::broker::Broker;
 use super::cluster::{NAMESPACE, TENANT};
 use super::{until, within};
-
-/// The capabilities that the client announces: those of the published client, plus positions.
-pub fn announced() -> (u32, u32) {
-    (4_218_945_535, 15 | Features::POSITIONS.hi)
-}
 
 /// A QUIC connection to a broker, for sending raw frames.
 #[derive(Clone)]
@@ -80,7 +75,7 @@ impl Raw {
     /// A bidirectional stream with nothing on it.
     pub async fn open(&self) -> Line {
         let (send, recv) = within("a stream", self.conn.open_bi()).await.unwrap();
-        Line::new(send, recv)
+        Line { send, frames: Frames::new(recv) }
     }
 
     /// A stream on which `auth` was accepted.
@@ -155,9 +150,9 @@ pub fn application_close(error: &quinn::ConnectionError) -> Option<(u64, String)
     }
 }
 
-/// The `auth` message.
+/// The `auth` message. It announces the capabilities of the published client, plus positions.
 pub fn auth(tenant: &str, token: &str) -> Value {
-    let (lo, hi) = announced();
+    let (lo, hi) = (4_218_945_535_u32, 15 | Features::POSITIONS.hi);
     json!({"type": "auth", "tenant_id": tenant, "token": token, "client_flags": 8191,
         "client_features": lo, "client_features_hi": hi, "private_version": 1})
 }
@@ -174,21 +169,21 @@ pub fn json_frame(message: &Value) -> Vec<u8> {
     frame(0, message.to_string().as_bytes())
 }
 
-/// A binary publish to one stream.
-pub fn publish(
-    name: (&str, &str, &str),
+/// A binary publish to a stream of `TENANT`.
+pub fn publish(stream: &str, key: Option<&[u8]>, ack: Option<u64>, records: &[&[u8]]) -> BytesMut {
+    publish_in(TENANT, stream, key, ack, records)
+}
+
+/// The same in any tenant.
+pub fn publish_in(
+    tenant: &str,
+    stream: &str,
     key: Option<&[u8]>,
     ack: Option<u64>,
     records: &[&[u8]],
 ) -> BytesMut {
-    let head = PublishHead {
-        tenant: name.0,
-        namespace: name.1,
-        stream: name.2,
-        key,
-        acked: ack.map(|id| (RequestId(id), felix_wire::client::AckMode::PerBatch)),
-        producer: None,
-    };
+    let acked = ack.map(|id| (RequestId(id), AckMode::PerBatch));
+    let head = PublishHead { tenant, namespace: NAMESPACE, stream, key, acked, producer: None };
     let mut out = BytesMut::new();
     encode_publish(&head, records.iter().copied(), &mut out).unwrap();
     out
@@ -231,10 +226,6 @@ pub struct Line {
 }
 
 impl Line {
-    pub fn new(send: SendStream, recv: RecvStream) -> Line {
-        Line { send, frames: Frames::new(recv) }
-    }
-
     /// Writes one JSON message.
     pub async fn send(&mut self, message: &Value) {
         self.write(&json_frame(message)).await;
@@ -267,8 +258,8 @@ impl Line {
     }
 
     /// Sends an acked publish and waits for the ack.
-    pub async fn publish(&mut self, name: (&str, &str, &str), id: u64, records: &[&[u8]]) -> Ack {
-        self.write(&publish(name, None, Some(id), records)).await;
+    pub async fn publish(&mut self, stream: &str, id: u64, records: &[&[u8]]) -> Ack {
+        self.write(&publish(stream, None, Some(id), records)).await;
         self.ack().await
     }
 
@@ -292,7 +283,6 @@ pub struct Ack {
     pub request_id: u64,
     /// The error code's number; `None` for success.
     pub code: Option<u16>,
-    pub offset: Option<u64>,
     pub message: String,
 }
 
@@ -302,13 +292,10 @@ impl Ack {
         let ack = PublishAck::decode(frame.flags, &frame.payload).unwrap();
         let request_id = ack.request_id.0;
         match ack.outcome {
-            AckOutcome::Ok { offset } => {
-                Ack { request_id, code: None, offset: offset.map(|o| o.0), message: String::new() }
-            }
+            AckOutcome::Ok { .. } => Ack { request_id, code: None, message: String::new() },
             AckOutcome::Error { message, code } => Ack {
                 request_id,
                 code: Some(code.map_or(0, |c| c.code.number())),
-                offset: None,
                 message: message.into_owned(),
             },
         }
@@ -339,17 +326,21 @@ impl Events {
         Event::Batch(batch.base_offset.expect("positions").0, batch.iter().map(|e| e.payload).collect())
     }
 
+    /// The first offset and the records of the next item, which must be a batch and come in time.
+    pub async fn batch(&mut self) -> (u64, Vec<Bytes>) {
+        match within("a batch", self.next()).await {
+            Event::Batch(base, records) => (base, records),
+            other => panic!("expected a batch: {other:?}"),
+        }
+    }
+
     /// Reads `count` records, in offset order without a gap from `from` on.
     pub async fn records(&mut self, from: u64, count: usize) -> Vec<Bytes> {
         let mut all = Vec::new();
         while all.len() < count {
-            match within("events", self.next()).await {
-                Event::Batch(base, records) => {
-                    assert_eq!(base, from + all.len() as u64, "no gap and no repetition");
-                    all.extend(records);
-                }
-                other => panic!("{other:?} after {} records", all.len()),
-            }
+            let (base, records) = self.batch().await;
+            assert_eq!(base, from + all.len() as u64, "no gap and no repetition");
+            all.extend(records);
         }
         all
     }

@@ -6,6 +6,7 @@ mod privileged {
 
     use felix_bench::Page;
     use felix_sdk::Bytes;
+    use futures::future::try_join_all;
     use serde_json::json;
 
     use super::super::cluster::{CACHE, Cluster, NODES, STREAMS, until};
@@ -69,9 +70,7 @@ mod privileged {
             for key in 0..500 {
                 acks.push(publisher.send(vec![0; 1_000], Bytes::from(key.to_string())).await.unwrap());
             }
-            for ack in acks {
-                ack.await.unwrap();
-            }
+            try_join_all(acks).await.unwrap();
             total(&cluster, "peer_stray_datagrams_total") >= 20.0
         };
         until("stray datagrams", publish).await;
