@@ -5,7 +5,6 @@ use std::io::{self, BufWriter, Write};
 
 use clap::Args;
 use felix_sdk_client::{CacheKey, CounterSum, KeyListing};
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Outcome, output_failed};
 use felix_sdk_tools::settings::Settings;
 use felix_wire::text::escape;
@@ -71,24 +70,22 @@ impl KeysArgs {
     /// Lists the keys of the cache that have a value.
     ///
     /// # Errors The brokers' error; `Other` when the output cannot be written.
-    pub async fn keys(self, settings: &Settings) -> Outcome {
-        let client = connect(settings).await?;
-        let listing = client.cache(self.cache.as_str())?.keys(&self.prefix);
-        let outcome = Named::cache(&self.cache, settings).run_request(&client, self.print(listing)).await;
-        client.close().await;
-        outcome
+    pub fn keys(self, settings: &Settings) -> Outcome {
+        Named::cache(&self.cache, settings).run(
+            |client| client.cache(self.cache.as_str()),
+            async |cache| self.print(cache.keys(&self.prefix)).await,
+        )
     }
 
     /// Lists the cache's counters.
     ///
     /// # Errors
     /// As [`Self::keys`].
-    pub async fn counters(self, settings: &Settings) -> Outcome {
-        let client = connect(settings).await?;
-        let listing = client.counters(self.cache.as_str())?.list(&self.prefix);
-        let outcome = Named::cache(&self.cache, settings).run_request(&client, self.print(listing)).await;
-        client.close().await;
-        outcome
+    pub fn counters(self, settings: &Settings) -> Outcome {
+        Named::cache(&self.cache, settings).run(
+            |client| client.counters(self.cache.as_str()),
+            async |counters| self.print(counters.list(&self.prefix)).await,
+        )
     }
 
     async fn print<T: Line>(&self, mut listing: KeyListing<T>) -> Outcome {

@@ -175,7 +175,7 @@ impl Verb {
             Verb::Put(args) => args.run(context),
             Verb::Delete { cache, key, if_version, .. } => delete(context, &cache, &key, if_version),
             Verb::Watch(args) => on_runtime(args.run(&context.settings)),
-            Verb::Keys(args) => on_runtime(args.keys(&context.settings)),
+            Verb::Keys(args) => args.keys(&context.settings),
             managed => managed.manage(context),
         }
     }

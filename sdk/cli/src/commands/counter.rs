@@ -4,7 +4,6 @@ use bytes::Bytes;
 use clap::Subcommand;
 use felix_sdk_client::Counters;
 use felix_sdk_tools::output::{print_line, remark};
-use felix_sdk_tools::runtime::on_runtime;
 use serde::Serialize;
 
 use super::{Context, Failure, Format, Kind, Outcome, OutputArgs};
@@ -64,7 +63,7 @@ impl Verb {
     /// # Errors The brokers' error; `NotFound` for a counter that nothing was ever added to.
     pub fn run(self, context: &Context) -> Outcome {
         match self {
-            Verb::Ls(args) => on_runtime(args.counters(&context.settings)),
+            Verb::Ls(args) => args.counters(&context.settings),
             Verb::Add { cache, key, delta, id: Some(id), .. } => {
                 let added =
                     with(context, &cache, async |counters| Ok(counters.add_once(&key, delta, id).await?))?;
