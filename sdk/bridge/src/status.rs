@@ -1,7 +1,7 @@
 //! `felix bridge status`. Scope: per command.
 //! Invariants: it changes nothing, and makes the agent's checks itself, so it needs no running agent.
 
-use felix_sdk_tools::output::{Format, remark};
+use felix_sdk_tools::output::{Format, or_dash, remark};
 use serde::Serialize;
 
 use super::agent::TAKEOVER;
@@ -37,8 +37,8 @@ pub async fn run(bridge: &Bridge, format: Format) -> Outcome {
                 row.pair.source.to_string(),
                 row.pair.destination.to_string(),
                 row.state.clone(),
-                row.lag_records.map_or("-".to_owned(), |records| records.to_string()),
-                row.lag_seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.1}")),
+                or_dash(row.lag_records),
+                or_dash(row.lag_seconds.map(|seconds| format!("{seconds:.1}"))),
                 row.reason.clone().unwrap_or_default(),
             ]
         },

@@ -30,7 +30,7 @@ use std::ops::Range;
 
 use felix_sdk_tools::api::{Api, Reply};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
+use felix_sdk_tools::output::{Format, OutputArgs, confirm, or_dash, remark};
 use felix_sdk_tools::settings::Settings;
 
 /// What every verb needs.

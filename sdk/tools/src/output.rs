@@ -64,7 +64,7 @@ impl Format {
     pub fn secret<T: Serialize>(self, item: &T, value: &str, hint: &str) -> Outcome {
         match self {
             Format::Json => print_json(item),
-            Format::Table => print_text(&escape(value)).map(|()| remark(hint)),
+            Format::Table => print_line(&escape(value)).map(|()| remark(hint)),
         }
     }
 
@@ -211,7 +211,8 @@ pub fn write_value(value: &[u8]) -> Outcome {
 /// # Errors
 /// When it cannot be written.
 pub fn print_line(text: &str) -> Outcome {
-    print_text(text)
+    let mut out = io::stdout().lock();
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|error| output_failed(&error))
 }
 
 /// A key's value in a JSON document: `value` if it is UTF-8, else `value_base64`; neither if it is absent.
@@ -255,7 +256,7 @@ fn print_rows(headers: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> 
     for row in rows {
         table.add_row(row.iter().map(|cell| escape(cell)));
     }
-    print_text(&trimmed(&table))
+    print_line(&trimmed(&table))
 }
 
 fn print_fields(document: &Value) -> Outcome {
@@ -263,17 +264,12 @@ fn print_fields(document: &Value) -> Outcome {
     for (name, value) in flattened(document) {
         table.add_row([escape(&name), escape(&value)]);
     }
-    print_text(&trimmed(&table))
+    print_line(&trimmed(&table))
 }
 
 fn print_json(value: &impl Serialize) -> Outcome {
     let text = serde_json::to_string_pretty(value).map_err(|error| Failure::other(error.to_string()))?;
-    print_text(&text)
-}
-
-fn print_text(text: &str) -> Outcome {
-    let mut out = io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|error| output_failed(&error))
+    print_line(&text)
 }
 
 /// The fields in order, with `a.b` for nested ones.
@@ -301,6 +297,11 @@ pub fn cell(value: &Value) -> String {
         Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
+}
+
+/// A value in a table, or a dash if it is absent.
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 /// How long something has waited, rounded down to seconds, minutes, hours or days.

@@ -28,7 +28,7 @@ use serde::Serialize;
 use self::claim::{ClaimArg, each};
 use self::poll::PollArgs;
 use self::settings::SettingsArgs;
-use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, remark, selected_shards};
+use super::{Context, Failure, Format, Outcome, OutputArgs, confirm, or_dash, remark, selected_shards};
 use crate::named::Named;
 
 #[derive(Clone, Debug, Subcommand)]
@@ -379,8 +379,4 @@ fn show_positions(format: Format, positions: &[GroupPosition]) -> Outcome {
     format.rows(&positions, &["SHARD", "OFFSET", "MOVED"], |position| {
         vec![position.shard.to_string(), position.offset.to_string(), position.moved.to_string()]
     })
-}
-
-fn or_dash(number: Option<u64>) -> String {
-    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }

@@ -5,7 +5,7 @@ mod drain;
 use clap::Subcommand;
 use felix_control::storage::VolumeView;
 use felix_control::{ClusterHealth, Finding, Node, NodeView};
-use felix_sdk_tools::output::print_line;
+use felix_sdk_tools::output::{or_dash, print_line};
 use serde::Serialize;
 use serde_json::json;
 
@@ -141,12 +141,12 @@ fn row(view: &NodeView, health: Option<&ClusterHealth>) -> Vec<String> {
         view.node.node_id.clone(),
         view.node.status.lifecycle.as_str().to_owned(),
         spec.client_addr.clone().unwrap_or_else(|| spec.advertise_addr.clone()),
-        spec.zone.clone().unwrap_or_else(|| "-".to_owned()),
+        or_dash(spec.zone.as_ref()),
         view.placement.eligible.to_string(),
         view.placement.heartbeat_age_ms.to_string(),
-        view.load.map_or_else(|| "-".to_owned(), |load| load.leaders.to_string()),
-        view.load.map_or_else(|| "-".to_owned(), |load| load.replicas.to_string()),
-        if has_peers { spec.advertise_addr.clone() } else { "-".to_owned() },
-        reachable.map_or_else(|| "-".to_owned(), |reachable| reachable.to_string()),
+        or_dash(view.load.map(|load| load.leaders)),
+        or_dash(view.load.map(|load| load.replicas)),
+        or_dash(has_peers.then_some(&spec.advertise_addr)),
+        or_dash(reachable),
     ]
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use ureq::http::Method;
 
 use super::loss::confirm_loss;
-use super::{Api, Context, Format, Outcome, OutputArgs, confirm, joined, remark};
+use super::{Api, Context, Format, Outcome, OutputArgs, confirm, joined, or_dash, remark};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -337,11 +337,10 @@ fn show(format: Format, response: &MoveAnswer) -> Outcome {
     if response.dry_run {
         remark("dry run: nothing was changed");
     }
-    let zones = |count: Option<usize>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
     let headers = ["STEP", "FROM", "TO", "ZONES_BEFORE", "ZONES_AFTER"];
     format.rows(std::slice::from_ref(response), &headers, |response| {
         let to = response.assignment.successor.as_ref().unwrap_or(&response.assignment.leader);
-        let (before, after) = (zones(response.zones_before), zones(response.zones_after));
+        let (before, after) = (or_dash(response.zones_before), or_dash(response.zones_after));
         vec![response.step.clone(), response.from.clone(), to.clone(), before, after]
     })
 }
@@ -351,10 +350,10 @@ pub(super) fn show_items(items: &[PlanItem]) -> Outcome {
     let mut headers = vec!["SHARD", "ACTION", "FROM", "TO", "REASON"];
     headers.extend(copies.then_some("COPY"));
     Format::Table.rows(items, &headers, |item| {
-        let from = item.from.clone().unwrap_or_else(|| "-".to_owned());
+        let from = or_dash(item.from.as_ref());
         let mut cells =
             vec![item.key.to_string(), item.action.clone(), from, joined(&item.to), item.reason.clone()];
-        cells.extend(copies.then(|| item.copy.map_or_else(|| "-".to_owned(), |copy| copy.to_string())));
+        cells.extend(copies.then(|| or_dash(item.copy)));
         cells
     })
 }

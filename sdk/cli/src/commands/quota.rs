@@ -5,7 +5,7 @@ use felix_control::{Quota, QuotaView};
 use felix_process::input::{self, is_unlimited, show_size};
 use ureq::http::Method;
 
-use super::{Api, Context, Format, Outcome, OutputArgs};
+use super::{Api, Context, Format, Outcome, OutputArgs, or_dash};
 
 /// `None` removes the limit.
 #[derive(Clone, Copy, Debug)]
@@ -58,11 +58,7 @@ impl QuotaArgs {
         context.format.rows(&[0, 1, 2, 3, 4], &["QUOTA", "USED", "LIMIT"], |at: &usize| {
             let show = |value: u64| if [2, 4].contains(at) { show_size(value) } else { value.to_string() };
             let (used, limit) = (values(view.used)[*at].map(show), values(view.limits)[*at].map(show));
-            vec![
-                names[*at].to_owned(),
-                used.unwrap_or("-".to_owned()),
-                limit.unwrap_or("unlimited".to_owned()),
-            ]
+            vec![names[*at].to_owned(), or_dash(used), limit.unwrap_or("unlimited".to_owned())]
         })
     }
 }

@@ -5,7 +5,7 @@ use felix_control::{Assignment, CopyEstimate, ResourceKind, ShardView};
 use felix_sdk_client::StreamName;
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
-use felix_sdk_tools::output::{show_bytes, show_roughly};
+use felix_sdk_tools::output::{or_dash, show_bytes, show_roughly};
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings};
 use felix_wire::client::ShardKind;
@@ -226,16 +226,16 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
     context.format.rows(rows, &headers, |row| {
         let mut cells = cells(&row.view);
         if cores {
-            cells.push(row.core.map_or_else(|| "-".to_owned(), |core| core.to_string()));
+            cells.push(or_dash(row.core));
         }
         let replicas = || row.view.status.iter().flat_map(|status| &status.replicas);
         let in_sync = replicas().filter(|replica| replica.state == "in_sync");
         cells.push(joined(&in_sync.map(|replica| replica.node_id.clone()).collect::<Vec<_>>()));
         let lag = replicas().skip(1).filter_map(|replica| replica.lag).max();
-        cells.push(lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()));
+        cells.push(or_dash(lag));
         if cores {
             let pinned = if row.view.assignment.pinned_core.is_some() { "yes" } else { "no" };
-            cells.extend([pinned.to_owned(), row.busy_percent.map_or_else(|| "-".to_owned(), percent)]);
+            cells.extend([pinned.to_owned(), or_dash(row.busy_percent.map(percent))]);
         }
         if copies {
             let time = |seconds| if seconds < 120 { format!("{seconds}s") } else { show_roughly(seconds) };
@@ -243,7 +243,7 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
                 copy(row).map(|copy| show_bytes(copy.bytes_left)),
                 copy(row).and_then(|copy| copy.seconds_left).map(time),
             ];
-            cells.extend(left.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+            cells.extend(left.map(or_dash));
         }
         cells
     })

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use felix_control::StoreView;
 
-use super::{Api, Context, Format, Outcome, OutputArgs, joined, remark};
+use super::{Api, Context, Format, Outcome, OutputArgs, joined, or_dash, remark};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -22,7 +22,7 @@ impl Verb {
             );
         }
         context.format.rows(&stores, &["STORE", "REGION", "LOCATION", "BROKERS"], |store| {
-            let location = store.location.clone().unwrap_or_else(|| "-".to_owned());
+            let location = or_dash(store.location.as_ref());
             vec![store.name.clone(), store.region.clone(), location, joined(&store.brokers)]
         })
     }

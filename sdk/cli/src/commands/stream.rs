@@ -22,7 +22,7 @@ use felix_control::{
 use felix_process::input;
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::{Reply, encode};
-use felix_sdk_tools::output::show_bytes;
+use felix_sdk_tools::output::{or_dash, show_bytes};
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
 use felix_wire::compression::Compression;
 use serde_json::{Value, json};
@@ -430,7 +430,7 @@ fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
             cells.extend([format!("{}{state}", tier.store), tier_retention(tier)]);
         }
         cells.resize(space_column, "-".to_owned());
-        cells.push(sizes.get(&stream.stream).map_or_else(|| "-".to_owned(), |size| show_bytes(*size)));
+        cells.push(or_dash(sizes.get(&stream.stream).copied().map(show_bytes)));
         cells.extend(has_codec.then(|| Compression::of(stream.compression).to_string()));
         cells
     })

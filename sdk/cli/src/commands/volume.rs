@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use felix_control::storage::{VolumeAction, VolumeMoveView, VolumeRequest, VolumeView};
 use felix_control::{AssignmentKey, Page};
 use felix_sdk_tools::api::encode;
-use felix_sdk_tools::output::{show_bytes, show_roughly};
+use felix_sdk_tools::output::{or_dash, show_bytes, show_roughly};
 
 use super::placement::key_of;
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark};
@@ -303,16 +303,15 @@ fn show_moves(format: Format, moves: &[VolumeMoveView]) -> Outcome {
         moves,
         &["SHARD", "NODE", "FROM", "TO", "REASON", "SIZE", "COPIED", "PROBLEM"],
         |volume_move| {
-            let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
             vec![
                 volume_move.key.to_string(),
                 volume_move.node_id.clone(),
                 volume_move.from.clone(),
-                or_dash(&volume_move.to),
+                or_dash(volume_move.to.as_ref()),
                 volume_move.reason.as_str().to_owned(),
                 show_bytes(volume_move.size_bytes),
                 show_bytes(volume_move.copied_bytes),
-                or_dash(&volume_move.problem),
+                or_dash(volume_move.problem.as_ref()),
             ]
         },
     )

@@ -8,7 +8,7 @@ use felix_control::{Authorities, Invite, InviteRequest, MemberRemoval, MemberVie
 use felix_process::input::{self, show_seconds};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
+use felix_sdk_tools::output::{Format, OutputArgs, confirm, or_dash, remark};
 use felix_sdk_tools::private_file;
 use felix_wire::text;
 use ureq::http::Method;
@@ -75,10 +75,8 @@ impl MemberVerb {
 pub fn list(format: Format, api: &Api) -> Outcome {
     let members: Vec<MemberView> = api.list(&["v1", "cluster", "members"], "")?;
     format.rows(&members, &["MEMBER", "ADDRESS", "ROLE", "STATE", "LAG"], |member| {
-        let (state, lag) = (
-            if member.reachable { "up" } else { "down" },
-            member.lag.map_or("-".to_owned(), |lag| lag.to_string()),
-        );
+        let state = if member.reachable { "up" } else { "down" };
+        let lag = or_dash(member.lag);
         vec![member.id.clone(), member.instance.url.clone(), member.role.clone(), state.to_owned(), lag]
     })
 }

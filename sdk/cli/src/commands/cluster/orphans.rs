@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use felix_control::{OrphanRequest, OrphanView, Page};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_sdk_tools::output::{Format, remark};
+use felix_sdk_tools::output::{Format, or_dash, remark};
 use felix_wire::text::escape;
 
 use crate::commands::loss::{self, confirm_loss};
@@ -19,7 +19,7 @@ pub(super) fn show(format: Format, orphans: &[OrphanView]) -> Outcome {
     format.rows(orphans, &["ID", "NODE", "SHARDS"], |OrphanView { id, node_id, orphan }| {
         let shards =
             orphan.definition.as_ref().map(|all| format!("{}/{}", orphan.shards.len(), all.shards()));
-        vec![id.clone(), node_id.clone(), shards.unwrap_or_else(|| "-".to_owned())]
+        vec![id.clone(), node_id.clone(), or_dash(shards)]
     })
 }
 

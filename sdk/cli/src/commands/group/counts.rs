@@ -25,7 +25,7 @@ impl Ready {
 
     pub fn cells(self) -> [String; 2] {
         let age = self.oldest_ready_age_ms.filter(|_| self.ready != Some(0));
-        [or_dash(self.ready), age.map_or_else(|| "-".to_owned(), show_age)]
+        [or_dash(self.ready), or_dash(age.map(show_age))]
     }
 }
 

@@ -135,9 +135,9 @@ impl Letter<'_> {
         vec![
             self.shard.to_string(),
             self.offset.to_string(),
-            or_dash(self.attempts.map(u64::from)),
-            failed_at.unwrap_or_else(|| "-".to_owned()),
-            self.reason.unwrap_or("-").to_owned(),
+            or_dash(self.attempts),
+            or_dash(failed_at),
+            or_dash(self.reason),
         ]
     }
 }

@@ -60,7 +60,7 @@ pub fn run(context: &Context, group: &GroupArgs) -> Outcome {
             info.in_flight.to_string(),
             info.owed.to_string(),
             info.dead_letters.to_string(),
-            info.member.clone().unwrap_or_else(|| "-".to_owned()),
+            or_dash(info.member.as_ref()),
         ];
         cells.extend(info.ready.cells());
         if any_lost {

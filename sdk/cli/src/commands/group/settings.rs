@@ -8,7 +8,7 @@ use felix_sdk_client::Group;
 use felix_sdk_client::internal::{millis, time};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment;
-use felix_sdk_tools::output::remark;
+use felix_sdk_tools::output::{or_dash, remark};
 use felix_wire::client::Earlier;
 use felix_wire::client::group::details::{BlockingKey, Details, GroupOptions};
 use felix_wire::text;
@@ -142,11 +142,7 @@ impl Backlog {
 
     pub fn cells(&self) -> [String; 3] {
         let next_due = self.next_due_ms.and_then(|ms| time(ms.saturating_mul(1_000)));
-        [
-            self.delayed.to_string(),
-            next_due.map_or_else(|| "-".to_owned(), moment::show),
-            self.blocked.to_string(),
-        ]
+        [self.delayed.to_string(), or_dash(next_due.map(moment::show)), self.blocked.to_string()]
     }
 
     /// Prints the settings, the keys that block most, and any warnings. `shards` is in shard order.
