@@ -110,6 +110,20 @@ impl Rig {
         outcome(&mut self.receipts[index])
     }
 
+    fn offer_all(&mut self, records: &[&str]) {
+        for record in records {
+            self.offer(record);
+        }
+    }
+
+    fn error(&mut self, index: usize) -> PublishError {
+        self.result(index).expect("settled").expect_err("failed")
+    }
+
+    fn offset(&mut self, index: usize) -> u64 {
+        self.result(index).expect("settled").expect("stored").offset.expect("an offset").get()
+    }
+
     fn reopen(&mut self) {
         self.queue.stream_opened(64);
     }
@@ -122,9 +136,7 @@ fn names(frames: &[(u64, Vec<String>)]) -> Vec<&str> {
 #[test]
 fn the_window_bounds_what_is_unanswered_and_a_response_makes_room() {
     let mut rig = Rig::acked(2);
-    for record in ["a", "b", "c", "d"] {
-        rig.offer(record);
-    }
+    rig.offer_all(&["a", "b", "c", "d"]);
     assert_eq!(names(&rig.send_whole()), ["a", "b"]);
     rig.reply(1, stored(10)).unwrap();
     assert_eq!(names(&rig.send_whole()), ["c"]);
@@ -135,7 +147,7 @@ fn the_window_bounds_what_is_unanswered_and_a_response_makes_room() {
 #[test]
 fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
     let mut rig = Rig::acked(8);
-    ["a", "b", "c"].into_iter().for_each(|record| rig.offer(record));
+    rig.offer_all(&["a", "b", "c"]);
     rig.send_whole();
     rig.reply(1, refuse(ErrorCode::ShardUnavailable)).unwrap();
     rig.reply(2, stored(0)).unwrap();
@@ -149,8 +161,7 @@ fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
 #[test]
 fn responses_must_match_the_oldest() {
     let mut rig = Rig::acked(8);
-    rig.offer("a");
-    rig.offer("b");
+    rig.offer_all(&["a", "b"]);
     rig.send_whole();
     assert_eq!(rig.reply(2, stored(1)), Err(UnexpectedReply::NotOwed(RequestId(2))));
     rig.reply(1, stored(0)).unwrap();
@@ -173,14 +184,11 @@ fn a_response_to_a_frame_that_was_not_sent_whole_is_a_violation() {
 fn merged_sends_get_the_offsets_of_their_own_records() {
     let batch = BatchLimits { max_records: 3, max_bytes: 1 << 20, linger: Duration::ZERO };
     let mut rig = Rig::new(true, batch, 8);
-    for record in ["a", "b", "c", "d"] {
-        rig.offer(record);
-    }
+    rig.offer_all(&["a", "b", "c", "d"]);
     let frames = rig.send_whole();
     assert_eq!(frames, [(1, vec!["a".into(), "b".into(), "c".into()]), (2, vec!["d".into()])]);
     rig.reply(1, stored(7)).unwrap();
-    let offsets: Vec<_> =
-        (0..3).map(|index| rig.result(index).unwrap().unwrap().offset.unwrap().get()).collect();
+    let offsets: Vec<_> = (0..3).map(|index| rig.offset(index)).collect();
     assert_eq!(offsets, [7, 8, 9]);
 }
 
@@ -201,8 +209,7 @@ fn a_full_frame_goes_at_once_and_a_partial_one_lingers() {
     rig.offer("a");
     assert!(rig.send_whole().is_empty());
     assert_eq!(rig.queue.next_timeout(), Some(rig.now + batch.linger));
-    rig.offer("b");
-    rig.offer("c");
+    rig.offer_all(&["b", "c"]);
     assert_eq!(names(&rig.send_whole()), ["a", "b"]);
     rig.now += batch.linger;
     assert_eq!(names(&rig.send_whole()), ["c"]);
@@ -214,14 +221,12 @@ fn a_full_frame_goes_at_once_and_a_partial_one_lingers() {
 #[test]
 fn a_lost_stream_leaves_whole_frames_unknown_and_sends_the_rest_again_in_order() {
     let mut rig = Rig::acked(8);
-    for record in ["a", "b", "c", "d"] {
-        rig.offer(record);
-    }
+    rig.offer_all(&["a", "b", "c", "d"]);
     rig.send();
     // The transport takes all of a, part of b, and none of c and d.
     rig.queue.bytes_written(FRAME + FRAME / 2);
     rig.queue.stream_lost("cable cut");
-    assert!(rig.result(0).unwrap().unwrap_err().is_outcome_unknown());
+    assert!(rig.error(0).is_outcome_unknown());
     assert_eq!(rig.result(1), None);
     rig.reopen();
     assert_eq!(rig.send_whole(), [(1, vec!["b".into()]), (2, vec!["c".into()]), (3, vec!["d".into()])]);
@@ -256,7 +261,7 @@ fn a_width_that_never_fits_is_given_up() {
         rig.reopen();
         rig.now = rig.queue.next_timeout().unwrap_or(rig.now);
     }
-    let error = rig.result(0).unwrap().unwrap_err();
+    let error = rig.error(0);
     assert_eq!(error.code(), Some(&ErrorCode::StaleWidth));
     assert!(!error.is_outcome_unknown());
 }
@@ -276,7 +281,7 @@ fn an_overloaded_broker_is_tried_again_after_the_time_it_named_and_given_up_in_t
     assert_eq!(rig.send_whole(), [(2, vec!["a".into()])]);
     rig.now += Duration::from_secs(4);
     rig.reply(2, busy()).unwrap();
-    let error = rig.result(0).unwrap().unwrap_err();
+    let error = rig.error(0);
     assert_eq!((error.retry_class(), error.is_outcome_unknown()), (RetryClass::RetryAfter, false));
 }
 
@@ -290,7 +295,7 @@ fn a_refused_identity_is_presented_again_once() {
     rig.reopen();
     rig.send_whole();
     rig.reply(1, refuse(ErrorCode::Unauthenticated)).unwrap();
-    assert_eq!(rig.result(0).unwrap().unwrap_err().code(), Some(&ErrorCode::Unauthenticated));
+    assert_eq!(rig.error(0).code(), Some(&ErrorCode::Unauthenticated));
 }
 
 #[test]
@@ -304,11 +309,10 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
     ];
     for (code, unknown) in cases {
         let mut rig = Rig::acked(8);
-        rig.offer("a");
-        rig.offer("b");
+        rig.offer_all(&["a", "b"]);
         rig.send_whole();
         rig.reply(1, refuse(code.clone())).unwrap();
-        let error = rig.result(0).unwrap().unwrap_err();
+        let error = rig.error(0);
         assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&code), unknown));
         rig.reply(2, stored(0)).unwrap();
         assert!(rig.result(1).unwrap().is_ok(), "one refusal leaves the stream open");
@@ -338,16 +342,14 @@ fn unreachable_brokers_fail_only_what_has_waited_long_enough_and_a_bad_token_fai
     assert_eq!(rig.result(1), None);
     let token = Error::Token { message: "gone".into() };
     rig.queue.cannot_send_or_wait(rig.now, &token, 0);
-    let error = rig.result(1).unwrap().unwrap_err();
+    let error = rig.error(1);
     assert_eq!((error.retry_class(), error.is_outcome_unknown()), (RetryClass::Fatal, false));
 }
 
 #[test]
 fn unacknowledged_frames_leave_when_the_transport_has_them_and_count_as_lost_with_it() {
     let mut rig = Rig::new(false, BatchLimits::one_send_per_frame(), 1);
-    for record in ["a", "b", "c"] {
-        rig.offer(record);
-    }
+    rig.offer_all(&["a", "b", "c"]);
     assert_eq!(rig.send().len(), 3, "no window without answers");
     rig.queue.bytes_written(2 * FRAME);
     assert!(rig.queue.has_unconfirmed() && rig.queue.has_flights());

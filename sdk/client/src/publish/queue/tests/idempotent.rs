@@ -39,22 +39,8 @@ impl Rig {
         self.send_idempotent_of(usize::MAX)
     }
 
-    fn offer_all(&mut self, records: &[&str]) {
-        for record in records {
-            self.offer(record);
-        }
-    }
-
     fn later(&mut self) {
         self.now = self.queue.next_timeout().unwrap_or(self.now).max(self.now);
-    }
-
-    fn error(&mut self, index: usize) -> PublishError {
-        self.result(index).expect("settled").expect_err("failed")
-    }
-
-    fn offset(&mut self, index: usize) -> u64 {
-        self.result(index).expect("settled").expect("stored").offset.expect("an offset").get()
     }
 }
 
