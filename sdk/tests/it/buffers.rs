@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use felix_sdk::{Bytes, Offset, Start, WatchStart};
 
-use crate::fake::{DEADLINE, FakeBroker};
+use crate::fake::{FakeBroker, soon};
 
 const SHARDS: u32 = 16;
 const RECORD_BYTES: usize = 64 << 10;
@@ -20,7 +20,7 @@ async fn read_within(broker: &FakeBroker, bound: usize, count: usize, mut next: 
     for read in 0..count {
         let held = broker.state.lock().event_bytes_written.saturating_sub(read * RECORD_BYTES);
         assert!(held <= bound, "the client holds {held} bytes after {read} records");
-        tokio::time::timeout(DEADLINE, next()).await.expect("a record in time");
+        soon(next()).await;
     }
 }
 
@@ -68,7 +68,7 @@ async fn a_stalled_subscription_on_the_home_connection_takes_its_full_window() {
     broker.state.when("every record", |s| s.event_bytes_written >= 6_000 * 400).await;
     assert_eq!(client.connection_count(), 1);
     for offset in 0..6_000 {
-        let event = tokio::time::timeout(DEADLINE, events.next()).await.expect("a record in time");
+        let event = soon(events.next()).await;
         assert_eq!(event.unwrap().unwrap().offset, Some(Offset(offset)));
     }
 }
@@ -95,7 +95,7 @@ mod slow {
         broker.state.change(|s| s.records[0] = records(1_000));
         let mut events = subscribe().shards(felix_sdk::Shards::One(0)).open().await.unwrap();
         for _ in 0..1_000 {
-            tokio::time::timeout(DEADLINE, events.next()).await.expect("a record in time").unwrap().unwrap();
+            soon(events.next()).await.unwrap().unwrap();
         }
         assert_eq!(client.connection_count(), 2, "besides the home connection");
     }

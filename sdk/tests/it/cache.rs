@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::fake::requests::RequestTrick;
-use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT};
+use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT, soon};
 use felix_sdk::{
     Bytes, Cache, Change, Client, Condition, Conditional, Counters, CursorReason, Deadlines, Entry, Error,
     ErrorCode, Offset, RequestError, RetryClass, Target, Watch, WatchError, WatchItem, WatchNotice,
@@ -163,7 +163,7 @@ async fn a_response_that_cannot_be_ends_its_stream_and_no_other() {
 async fn concurrent_calls_share_failed_connection_attempts() {
     let mut broker = FakeBroker::start(1).await;
     let deadlines = Deadlines { request: SHORT_TIMEOUT, connect: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(deadlines).await;
     let cache = cache(&client);
     cache.get("k").await.unwrap();
     broker.stop().await;
@@ -181,8 +181,7 @@ async fn concurrent_calls_share_failed_connection_attempts() {
 #[tokio::test]
 async fn a_response_that_does_not_come_is_given_up_in_time() {
     let broker = FakeBroker::start(1).await;
-    let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let (cache, log) = (cache(&client), client.log("s").unwrap());
     broker.trick(RequestTrick::Swallow);
     let error = log.publish_if(Target::Shard(0), &["v".into()], Offset(0)).await.unwrap_err();
@@ -241,8 +240,7 @@ async fn requests_go_to_the_owner_of_their_shard_and_follow_the_one_that_leads()
 
 #[tokio::test]
 async fn only_busy_requests_go_over_connections_to_the_cores_of_their_shards() {
-    let broker = FakeBroker::start(2).await;
-    broker.state.change(|s| s.cores = Some(2));
+    let broker = FakeBroker::start_with(2, |s| s.cores = Some(2)).await;
     let client = broker.connect().await;
     let cache = cache(&client);
     for number in 0..20 {
@@ -260,8 +258,7 @@ async fn only_busy_requests_go_over_connections_to_the_cores_of_their_shards() {
 
 #[tokio::test]
 async fn a_path_that_does_not_keep_the_choice_of_core_is_not_aimed_at_again() {
-    let broker = FakeBroker::start(4).await;
-    broker.state.change(|s| (s.cores, s.ignore_aim) = (Some(4), true));
+    let broker = FakeBroker::start_with(4, |s| (s.cores, s.ignore_aim) = (Some(4), true)).await;
     let cache = cache(&broker.connect().await);
     for number in 0..40 {
         cache.put(&format!("k{number}"), vec![b'v'; 600 << 10], None).await.unwrap();
@@ -280,7 +277,7 @@ async fn unknown_names_are_reported() {
 }
 
 async fn add(counters: &Counters, key: &str, delta: i64) -> i64 {
-    tokio::time::timeout(DEADLINE, counters.add(key, delta)).await.expect("in time").unwrap()
+    soon(counters.add(key, delta)).await.unwrap()
 }
 
 #[tokio::test]
@@ -409,7 +406,7 @@ async fn whatever_becomes_of_responses_and_producers_each_add_counts_as_it_says(
 }
 
 async fn item(watch: &mut Watch) -> WatchItem {
-    tokio::time::timeout(DEADLINE, watch.next_item()).await.expect("an item in time").expect("it goes on")
+    soon(watch.next_item()).await.expect("it goes on")
 }
 
 async fn change(watch: &mut Watch) -> Change {
@@ -520,7 +517,7 @@ async fn a_watch_goes_on_through_restarts_moves_and_lag_without_loss_or_repetiti
     end(Ending::Error(ErrorCode::Revoked));
     let WatchItem::Error(error) = item(&mut watch).await else { panic!("an error") };
     assert!(error.ends_shard());
-    assert_eq!(tokio::time::timeout(DEADLINE, watch.next()).await.unwrap(), None);
+    assert_eq!(soon(watch.next()).await, None);
 }
 
 #[tokio::test]
@@ -597,8 +594,7 @@ async fn a_busy_watcher_stops_the_broker_and_loses_nothing() {
 
 #[tokio::test]
 async fn a_request_on_the_home_connection_does_not_queue_behind_another_shards() {
-    let broker = FakeBroker::start(2).await;
-    broker.state.change(|s| s.cores = Some(2));
+    let broker = FakeBroker::start_with(2, |s| s.cores = Some(2)).await;
     let client = broker.connect().await;
     let (cache, mapping) = (cache(&client), felix_sdk::KeyMapping::Modulo);
     let shard_of = |key: &String| felix_sdk::shard_for(Some(key.as_bytes()), 2, mapping).get();

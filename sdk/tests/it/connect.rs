@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, TOKEN};
+use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, TOKEN, soon};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_sdk::{Client, Deadlines, Error, ErrorCode, KeyMapping, Start, StreamShards};
@@ -121,7 +121,7 @@ async fn an_expired_subscription_goes_on_with_a_newer_token() {
     });
     broker.state.when("the old token is refused", |s| s.auths.len() > accepted).await;
     std::fs::write(&path, "newer").unwrap();
-    let event = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap();
+    let event = soon(events.next()).await.unwrap().unwrap();
     assert_eq!(&event.payload[..], b"after");
 }
 
@@ -168,10 +168,10 @@ async fn closing_a_client_ends_all_its_handles() {
     let mut events = client.subscribe("s").open().await.unwrap();
     client.close().await;
     broker.state.when("the close is seen", |s| s.open_connections == 0).await;
-    let ended = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap_err();
+    let ended = soon(events.next()).await.unwrap().unwrap_err();
     assert!(ended.ends_shard(), "{ended:?}");
     let receipt = publisher.send("late", None).await.unwrap();
-    let error = tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap_err();
+    let error = soon(receipt).await.unwrap_err();
     assert_eq!(error, felix_sdk::PublishError::Unavailable(Error::Closed));
     assert_eq!(client.topology().await, Err(Error::Closed));
 }
@@ -195,8 +195,7 @@ async fn a_close_is_over_when_it_was_sent() {
 
 #[tokio::test]
 async fn owners_are_reported_with_their_cores() {
-    let broker = FakeBroker::start(3).await;
-    broker.state.change(|s| s.cores = Some(2));
+    let broker = FakeBroker::start_with(3, |s| s.cores = Some(2)).await;
     let client = broker.connect().await;
     let owners = client.shard_owners("s").await.unwrap();
     let cores: Vec<_> = owners.iter().map(|owner| owner.core.map(|core| core.get())).collect();

@@ -6,13 +6,9 @@ use felix_sdk::{ErrorCode, Settle, SubscribeError, WatchError};
 
 use crate::fake::caches::Caches;
 use crate::fake::requests::RequestTrick;
-use crate::fake::{DEADLINE, Ending, FakeBroker};
+use crate::fake::{Ending, FakeBroker, soon};
 
 const SHARDS: u32 = 4;
-
-async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
-}
 
 /// Ends only the event stream that was opened first, whose id is 2.
 fn end_one_event_stream(broker: &FakeBroker) {
@@ -63,8 +59,7 @@ async fn a_watch_ends_if_one_shard_fails() {
 
 #[tokio::test]
 async fn readers_end_if_their_source_returns_with_more_shards() {
-    let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.boot = Some(1));
+    let mut broker = FakeBroker::start_with(1, |s| s.boot = Some(1)).await;
     let client = broker.connect().await;
     let mut events = client.subscribe("s").open().await.unwrap();
     let mut changes = client.cache("c").unwrap().watch_prefix("").open().await.unwrap();

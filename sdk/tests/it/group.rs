@@ -5,7 +5,7 @@ use std::time::Duration;
 use felix_sdk::{Claim, Client, Error, Group, Offset, Poll, RequestError};
 
 use crate::fake::requests::RequestTrick;
-use crate::fake::{DEADLINE, FakeBroker, State};
+use crate::fake::{FakeBroker, State, soon};
 
 async fn group(broker: &FakeBroker) -> (Client, Group) {
     let client = broker.connect().await;
@@ -68,9 +68,9 @@ async fn a_consumer_outlasts_a_stream_that_is_unknown_briefly_but_not_for_long()
         broker.state.when("more polls", |s: &State| s.requests.seen.len() > 2).await;
     }
     broker.state.change(|s| s.stream_known = false);
-    let error = tokio::time::timeout(DEADLINE, deliveries.next()).await.unwrap().unwrap().unwrap_err();
+    let error = soon(deliveries.next()).await.unwrap().unwrap_err();
     assert!(error.shard == 0 && error.error.is_not_found(), "{error}");
-    assert_eq!(tokio::time::timeout(DEADLINE, deliveries.next()).await.unwrap(), None);
+    assert_eq!(soon(deliveries.next()).await, None);
 }
 
 #[tokio::test]

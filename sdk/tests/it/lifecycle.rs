@@ -10,11 +10,7 @@ use felix_sdk::{
 use felix_wire::features::Features;
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT};
-
-async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
-}
+use crate::fake::{FakeBroker, SHORT_TIMEOUT, soon};
 
 #[tokio::test]
 async fn connect_can_wait_for_a_broker() {
@@ -136,8 +132,7 @@ async fn drain_waits_for_a_request_that_has_only_just_started() {
 #[tokio::test]
 async fn drain_ends_under_constant_load_and_interrupts_no_write() {
     let broker = FakeBroker::start(1).await;
-    let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let counters = client.counters("c").unwrap();
     let load = async {
         loop {

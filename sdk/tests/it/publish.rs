@@ -3,20 +3,34 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::fake::{AckTiming, DEADLINE, FakeBroker, SHORT_TIMEOUT, State};
+use crate::fake::{AckTiming, DEADLINE, FakeBroker, SHORT_TIMEOUT, soon};
 use felix_sdk::{
-    AckMode, BatchLimits, Bytes, Deadlines, Error, ErrorCode, KeyMapping, Offset, PublishError, Receipt,
-    RetryClass, TryPublishError, shard_for,
+    AckMode, BatchLimits, Bytes, Deadlines, Error, ErrorCode, KeyMapping, Offset, PublishError, Publisher,
+    Receipt, RetryClass, TryPublishError, shard_for,
 };
 
 pub fn key(text: &str) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(text.as_bytes()))
 }
 
+/// A publisher that merges no sends.
+pub async fn open_one_by_one(broker: &FakeBroker) -> Publisher {
+    broker.connect().await.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap()
+}
+
+/// Sends each number as a record without a key.
+pub async fn send(publisher: &Publisher, numbers: std::ops::Range<u32>) -> Vec<Receipt> {
+    let mut receipts = Vec::new();
+    for number in numbers {
+        receipts.push(publisher.send(number.to_string(), None).await.unwrap());
+    }
+    receipts
+}
+
 pub async fn all_ok(receipts: Vec<Receipt>) -> Vec<felix_sdk::Published> {
     let mut published = Vec::new();
     for receipt in receipts {
-        published.push(tokio::time::timeout(DEADLINE, receipt).await.expect("answered").expect("stored"));
+        published.push(soon(receipt).await.expect("stored"));
     }
     published
 }
@@ -68,25 +82,18 @@ async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
 
 #[tokio::test]
 async fn bundled_responses_out_of_order_reach_their_receipts() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.ack_timing = AckTiming::ReversedInGroups(4));
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
-    let mut receipts = Vec::new();
-    for number in 0..12 {
-        receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
-    }
+    let broker = FakeBroker::start_with(1, |s| s.ack_timing = AckTiming::ReversedInGroups(4)).await;
+    let publisher = open_one_by_one(&broker).await;
+    let receipts = send(&publisher, 0..12).await;
     let offsets: Vec<_> = all_ok(receipts).await.into_iter().map(|p| p.offset.unwrap().get()).collect();
     assert_eq!(offsets, (0..12).collect::<Vec<_>>());
 }
 
 #[tokio::test]
 async fn a_response_out_of_order_on_a_shards_own_stream_ends_the_stream_as_unknown() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(State::force_own_streams);
+    let broker = FakeBroker::start_with(1, |s| s.own_streams = true).await;
     broker.state.change(|s| s.ack_timing = AckTiming::ReversedInGroups(2));
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
+    let publisher = open_one_by_one(&broker).await;
     let first = publisher.send("a", None).await.unwrap();
     let second = publisher.send("b", None).await.unwrap();
     assert!(first.await.unwrap_err().is_outcome_unknown());
@@ -96,17 +103,13 @@ async fn a_response_out_of_order_on_a_shards_own_stream_ends_the_stream_as_unkno
 #[tokio::test]
 async fn no_more_than_the_granted_window_is_unanswered() {
     let broker = FakeBroker::start(1).await;
-    broker.state.change(State::force_own_streams);
     broker.state.change(|s| {
+        s.own_streams = true;
         s.window = 3;
         s.ack_timing = AckTiming::Held;
     });
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
-    let mut receipts = Vec::new();
-    for number in 0..30 {
-        receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
-    }
+    let publisher = open_one_by_one(&broker).await;
+    let receipts = send(&publisher, 0..30).await;
     broker.state.when("a full window", |s| s.unanswered == 3).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     assert_eq!(all_ok(receipts).await.len(), 30);
@@ -115,8 +118,7 @@ async fn no_more_than_the_granted_window_is_unanswered() {
 
 #[tokio::test]
 async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.ack_timing = AckTiming::Held);
+    let broker = FakeBroker::start_with(1, |s| s.ack_timing = AckTiming::Held).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").budget_bytes(10_000).open().await.unwrap();
     let record = Bytes::from(vec![7; 4_000]);
@@ -221,18 +223,13 @@ async fn without_retries_an_overloaded_broker_is_reported_at_once() {
 
 #[tokio::test]
 async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
-    let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.ack_timing = AckTiming::Held);
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
-    let mut flying = Vec::new();
-    for number in 0..5 {
-        flying.push(publisher.send(format!("{number}"), None).await.unwrap());
-    }
+    let mut broker = FakeBroker::start_with(1, |s| s.ack_timing = AckTiming::Held).await;
+    let publisher = open_one_by_one(&broker).await;
+    let flying = send(&publisher, 0..5).await;
     broker.state.when("all five", |s| s.record_count() == 5).await;
     broker.restart().await;
     for receipt in flying {
-        let lost = tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap_err();
+        let lost = soon(receipt).await.unwrap_err();
         assert!(lost.is_outcome_unknown(), "{lost:?}");
     }
     broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
@@ -243,13 +240,12 @@ async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_
 #[tokio::test]
 async fn an_unreachable_broker_is_reported_with_nothing_written() {
     let mut broker = FakeBroker::start(1).await;
-    let deadlines = Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let publisher = client.publisher("s").retry_refused(SHORT_TIMEOUT).open().await.unwrap();
     publisher.send("a", None).await.unwrap().await.unwrap();
     broker.stop().await;
     let receipt = publisher.send("b", None).await.unwrap();
-    let error = tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap_err();
+    let error = soon(receipt).await.unwrap_err();
     assert!(matches!(error, PublishError::Unavailable(_)), "{error:?}");
     assert!(!error.is_outcome_unknown());
 }
@@ -259,10 +255,7 @@ async fn a_partial_batch_lingers_and_a_full_one_does_not() {
     let (broker, client) = FakeBroker::connected(1).await;
     let hour = BatchLimits { max_records: 10, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
     let publisher = client.publisher("s").batch(hour).open().await.unwrap();
-    let mut receipts = Vec::new();
-    for number in 0..25 {
-        receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
-    }
+    let receipts = send(&publisher, 0..25).await;
     broker.state.when("two full frames", |s| s.record_count() == 20).await;
     publisher.flush().await.unwrap();
     all_ok(receipts).await;
@@ -318,7 +311,7 @@ async fn limits_above_those_of_the_protocol_are_taken_as_these() {
 }
 
 /// A record for every shard.
-pub async fn one_for_each_shard(publisher: &felix_sdk::Publisher, shards: u32) -> Vec<Receipt> {
+pub async fn one_for_each_shard(publisher: &Publisher, shards: u32) -> Vec<Receipt> {
     let mut left: Vec<u32> = (0..shards).collect();
     let mut receipts = Vec::new();
     for number in 0_u64.. {
@@ -337,8 +330,7 @@ pub async fn one_for_each_shard(publisher: &felix_sdk::Publisher, shards: u32) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_shards_than_a_connection_has_streams_get_another_connection() {
-    let broker = FakeBroker::start(1_600).await;
-    broker.state.change(State::force_own_streams);
+    let broker = FakeBroker::start_with(1_600, |s| s.own_streams = true).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 1_600).await;
@@ -350,9 +342,8 @@ async fn more_shards_than_a_connection_has_streams_get_another_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_allows_few_streams_gets_more_connections() {
     let broker = FakeBroker::start_with_streams(20, 8).await;
-    broker.state.change(State::force_own_streams);
-    let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    broker.state.change(|s| s.own_streams = true);
+    let client = broker.connect_with(Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let publisher = client.publisher("s").retry_refused(DEADLINE).open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 20).await;
     assert_eq!(all_ok(receipts).await.len(), 20);
@@ -362,14 +353,13 @@ async fn a_broker_that_allows_few_streams_gets_more_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_the_connection_limit_the_error_names_what_was_awaited() {
     let broker = FakeBroker::start_with_streams(24, 2).await;
-    broker.state.change(State::force_own_streams);
-    let deadlines = Deadlines { request: SHORT_TIMEOUT / 2, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    broker.state.change(|s| s.own_streams = true);
+    let client = broker.connect_with(Deadlines { request: SHORT_TIMEOUT / 2, ..Deadlines::default() }).await;
     let publisher = client.publisher("s").retry_refused(2 * SHORT_TIMEOUT).open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 24).await;
     let mut errors = Vec::new();
     for receipt in receipts {
-        errors.extend(tokio::time::timeout(DEADLINE, receipt).await.expect("answered").err());
+        errors.extend(soon(receipt).await.err());
     }
     assert!(!errors.is_empty(), "there are only 8 connections");
     for error in errors {
@@ -449,7 +439,7 @@ async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
     broker.state.when("arrived", |s| s.record_count() == 1).await;
     broker.restart().await;
     // The first record was never confirmed, so the publisher cannot report it as delivered.
-    let lost = tokio::time::timeout(DEADLINE, publisher.flush()).await.unwrap().unwrap_err();
+    let lost = soon(publisher.flush()).await.unwrap_err();
     assert!(matches!(lost, PublishError::MayBeLost { frames: 1 }), "{lost:?}");
     let _accepted = publisher.send("b", None).await.unwrap();
     publisher.flush().await.unwrap();
@@ -463,7 +453,7 @@ async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits
     let publisher = client.publisher("s").batch(linger).open().await.unwrap();
     let receipt = publisher.send("dropped", None).await.unwrap();
     drop(publisher);
-    tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap();
+    soon(receipt).await.unwrap();
     let publisher = client.publisher("s").ack(AckMode::None).batch(linger).open().await.unwrap();
     let other = publisher.clone();
     let _accepted = publisher.send("closed", None).await.unwrap();
@@ -474,8 +464,7 @@ async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits
 
 #[tokio::test]
 async fn an_unknown_stream_cannot_be_opened() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.stream_known = false);
+    let broker = FakeBroker::start_with(1, |s| s.stream_known = false).await;
     let client = broker.connect().await;
     let error = client.publisher("nobody").open().await.err().unwrap();
     assert_eq!(error.code(), Some(&ErrorCode::NotFound));
@@ -483,10 +472,9 @@ async fn an_unknown_stream_cannot_be_opened() {
 
 #[tokio::test]
 async fn a_stream_that_is_created_a_moment_later_is_found() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.stream_known = false);
+    let broker = FakeBroker::start_with(1, |s| s.stream_known = false).await;
     let patient = Deadlines::default();
-    let client = broker.client().deadlines(patient).connect().await.unwrap();
+    let client = broker.connect_with(patient).await;
     let opening = tokio::spawn(async move { client.publisher("s").open().await.map(|p| p.shard_count()) });
     broker.state.when("a failed lookup", |s| s.failed_lookups > 0).await;
     broker.state.change(|s| s.stream_known = true);
@@ -499,13 +487,12 @@ async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_
     let mut owner = entry.sibling(1);
     let address = owner.addr.to_string();
     entry.state.change(|s| s.owner = Some(("node-b".to_owned(), address)));
-    let deadlines = Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = entry.client().deadlines(deadlines).connect().await.unwrap();
+    let client = entry.connect_with(Deadlines { connect: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send("direct", None).await.unwrap().await.unwrap();
     assert_eq!((entry.state.lock().record_count(), owner.state.lock().record_count()), (0, 1));
     owner.stop().await;
-    let around = tokio::time::timeout(DEADLINE, publisher.send("around", None).await.unwrap()).await.unwrap();
+    let around = soon(publisher.send("around", None).await.unwrap()).await;
     // Whether the frame went to the lost connection depends on when the loss is noticed.
     if let Err(error) = around {
         assert!(error.is_outcome_unknown(), "{error:?}");

@@ -5,13 +5,11 @@ use std::collections::HashSet;
 use felix_sdk::{AckMode, Bytes, Deadlines, KeyMapping, Publisher, Receipt};
 use felix_wire::routing::key_for;
 
-use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, State};
+use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT};
 use crate::publish::{all_ok, by_key, key, one_for_each_shard};
 
 async fn start(shards: u32, cores: u32) -> FakeBroker {
-    let broker = FakeBroker::start(shards).await;
-    broker.state.change(|s| s.cores = Some(cores));
-    broker
+    FakeBroker::start_with(shards, |s| s.cores = Some(cores)).await
 }
 
 async fn send_to(publisher: &Publisher, shard: u32, bytes: usize) -> Receipt {
@@ -28,7 +26,7 @@ fn streams(broker: &FakeBroker) -> [usize; 2] {
 #[tokio::test]
 async fn a_light_publisher_has_one_connection_and_one_stream_for_all_shards_and_cores() {
     let broker = start(1_000, 8).await;
-    broker.state.change(State::serve_durable);
+    broker.state.change(|s| s.durable = true);
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
     all_ok(one_for_each_shard(&publisher, 1_000).await).await;
@@ -91,8 +89,7 @@ async fn a_shard_gets_another_stream_when_stalled_shards_fill_the_window() {
 async fn a_shard_that_times_out_fails_no_other_shards_records() {
     let broker = start(2, 1).await;
     broker.state.change(|s| s.stalled.insert(0));
-    let deadlines = Deadlines { ack: SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(Deadlines { ack: SHORT_TIMEOUT, ..Deadlines::default() }).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let stalled = tokio::spawn(tokio::time::timeout(DEADLINE, send_to(&publisher, 0, 100).await));
     while !stalled.is_finished() {
@@ -108,7 +105,7 @@ async fn a_shard_that_times_out_fails_no_other_shards_records() {
 async fn keys_keep_their_order_while_heavy_traffic_moves_to_its_own_streams_and_cores() {
     for ack in [AckMode::PerBatch, AckMode::None] {
         let broker = start(4, 4).await;
-        broker.state.change(State::serve_durable);
+        broker.state.change(|s| s.durable = true);
         let client = broker.connect().await;
         let publisher = client.publisher("s").ack(ack).open().await.unwrap();
         let (mut sent, padding) = (0, "0".repeat(30_000));

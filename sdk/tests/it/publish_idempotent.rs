@@ -1,29 +1,22 @@
 //! Idempotent publishing against a scripted broker that loses or falsifies acks in every way.
 
-use crate::fake;
-
 use std::time::Duration;
 
-use crate::fake::{AckTiming, DEADLINE, FakeBroker, Trick};
+use crate::fake::{AckTiming, DEADLINE, FakeBroker, Trick, soon};
+use crate::publish::{all_ok, open_one_by_one, send};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Client, Deadlines, Error, ErrorCode, Idempotence, Offset, ProducerEnd,
-    PublishError, Published, Publisher, PublisherBuilder, Receipt,
+    PublishError, PublisherBuilder, Receipt,
 };
 use felix_wire::client::RefusalReason;
 use felix_wire::id::Sequence;
-
-async fn durable(shards: u32) -> FakeBroker {
-    let broker = FakeBroker::start(shards).await;
-    broker.state.change(fake::State::serve_durable);
-    broker
-}
 
 /// Each trick with a broker that gets bundles, and with one that gets a stream for each shard.
 async fn on_both_paths(tricks: &[Trick]) -> Vec<(Trick, FakeBroker)> {
     let mut cases = Vec::new();
     for trick in tricks {
-        let (bundled, own) = (durable(1).await, durable(1).await);
-        own.state.change(fake::State::force_own_streams);
+        let (bundled, own) = (FakeBroker::durable(1).await, FakeBroker::durable(1).await);
+        own.state.change(|s| s.own_streams = true);
         cases.extend([(trick.clone(), bundled), (trick.clone(), own)]);
     }
     cases
@@ -33,20 +26,8 @@ fn one_by_one(client: &Client) -> PublisherBuilder {
     client.publisher("s").batch(BatchLimits::one_send_per_frame())
 }
 
-async fn outcome(receipt: Receipt) -> Result<Published, PublishError> {
-    tokio::time::timeout(DEADLINE, receipt).await.expect("settled in time")
-}
-
 async fn offset(receipt: Receipt) -> u64 {
-    outcome(receipt).await.expect("stored").offset.expect("an offset").get()
-}
-
-async fn send(publisher: &Publisher, numbers: std::ops::Range<u32>) -> Vec<Receipt> {
-    let mut receipts = Vec::new();
-    for number in numbers {
-        receipts.push(publisher.send(number.to_string(), None).await.unwrap());
-    }
-    receipts
+    soon(receipt).await.expect("stored").offset.expect("an offset").get()
 }
 
 /// The log of shard 0 is exactly these numbers in order.
@@ -58,13 +39,9 @@ fn assert_log(broker: &FakeBroker, numbers: std::ops::Range<u32>) {
 #[tokio::test]
 async fn only_durable_streams_are_idempotent() {
     for is_durable in [true, false] {
-        let broker = FakeBroker::start(1).await;
-        broker.state.change(|s| s.durable = is_durable);
-        let client = broker.connect().await;
-        let publisher = one_by_one(&client).open().await.unwrap();
-        for receipt in send(&publisher, 0..3).await {
-            outcome(receipt).await.unwrap();
-        }
+        let broker = FakeBroker::start_with(1, |s| s.durable = is_durable).await;
+        let publisher = open_one_by_one(&broker).await;
+        all_ok(send(&publisher, 0..3).await).await;
         assert_eq!(publisher.is_idempotent(), is_durable);
         let state = broker.state.lock();
         let numbers: Vec<_> = state.publishes.iter().map(|p| p.number.map(|(_, n)| n)).collect();
@@ -75,17 +52,14 @@ async fn only_durable_streams_are_idempotent() {
 
 #[tokio::test]
 async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero() {
-    let broker = durable(4).await;
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
+    let broker = FakeBroker::durable(4).await;
+    let publisher = open_one_by_one(&broker).await;
     let mut receipts = Vec::new();
     for number in 0..80u32 {
         let key = Bytes::from(format!("k{}", number % 10));
         receipts.push(publisher.send(number.to_string(), Some(key)).await.unwrap());
     }
-    for receipt in receipts {
-        outcome(receipt).await.unwrap();
-    }
+    all_ok(receipts).await;
     let state = broker.state.lock();
     assert_eq!(state.producer_inits, 1);
     for shard in 0..4 {
@@ -99,10 +73,10 @@ async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero() {
 
 #[tokio::test]
 async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     let client = broker.connect().await;
     let off = one_by_one(&client).idempotent(Idempotence::Off).open().await.unwrap();
-    outcome(off.send("a", None).await.unwrap()).await.unwrap();
+    soon(off.send("a", None).await.unwrap()).await.unwrap();
     let unacked = one_by_one(&client).ack(AckMode::None).open().await.unwrap();
     let _accepted = unacked.send("b", None).await.unwrap();
     unacked.flush().await.unwrap();
@@ -112,16 +86,15 @@ async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
     assert!(matches!(error, PublishError::Unavailable(Error::Config { .. })), "{error:?}");
     broker.state.change(|s| s.keeps_producers = false);
     let on = insisting().open().await.unwrap();
-    let refused = outcome(on.send("c", None).await.unwrap()).await.unwrap_err();
+    let refused = soon(on.send("c", None).await.unwrap()).await.unwrap_err();
     assert_eq!(refused.refusal().unwrap().reason.as_deref(), Some("not_durable"));
 }
 
 #[tokio::test]
 async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotence() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     broker.state.change(|s| s.keeps_producers = false);
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
+    let publisher = open_one_by_one(&broker).await;
     for (number, receipt) in send(&publisher, 0..20).await.into_iter().enumerate() {
         assert_eq!(offset(receipt).await, number as u64);
     }
@@ -132,8 +105,7 @@ async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotence() 
 async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order() {
     for (trick, broker) in on_both_paths(&[Trick::StoreAndCut, Trick::Cut]).await {
         broker.state.change(|s| s.tricks = std::iter::repeat_n(trick.clone(), 5).collect());
-        let client = broker.connect().await;
-        let publisher = one_by_one(&client).open().await.unwrap();
+        let publisher = open_one_by_one(&broker).await;
         for (number, receipt) in send(&publisher, 0..40).await.into_iter().enumerate() {
             assert_eq!(offset(receipt).await, number as u64, "{trick:?}");
         }
@@ -144,9 +116,8 @@ async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order() {
 
 #[tokio::test]
 async fn publishes_go_on_through_restarts_of_the_broker() {
-    let mut broker = durable(1).await;
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
+    let mut broker = FakeBroker::durable(1).await;
+    let publisher = open_one_by_one(&broker).await;
     let mut receipts = Vec::new();
     for round in 0..3u32 {
         broker.state.change(|s| s.ack_timing = AckTiming::Held);
@@ -173,9 +144,8 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
 #[tokio::test]
 async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
     for (trick, broker) in on_both_paths(&[Trick::AckTwice, Trick::AckUnknown, Trick::AckAt(0)]).await {
-        let client = broker.connect().await;
-        let publisher = one_by_one(&client).open().await.unwrap();
-        outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
+        let publisher = open_one_by_one(&broker).await;
+        soon(publisher.send("0", None).await.unwrap()).await.unwrap();
         broker.state.change(|s| s.tricks.push_back(trick.clone()));
         for (number, receipt) in send(&publisher, 1..10).await.into_iter().enumerate() {
             assert_eq!(offset(receipt).await, 1 + number as u64, "{trick:?}");
@@ -189,7 +159,7 @@ async fn a_publish_that_is_never_acked_is_resent() {
     for (trick, broker) in on_both_paths(&[Trick::Swallow]).await {
         broker.state.change(|s| s.tricks.push_back(trick));
         let deadlines = Deadlines { ack: Duration::from_millis(200), ..Deadlines::default() };
-        let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+        let client = broker.connect_with(deadlines).await;
         let publisher = one_by_one(&client).open().await.unwrap();
         let receipt = publisher.send("0", None).await.unwrap();
         assert_eq!(offset(receipt).await, 0);
@@ -199,7 +169,7 @@ async fn a_publish_that_is_never_acked_is_resent() {
 
 #[tokio::test]
 async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     let codes = [
         ErrorCode::Overloaded,
         ErrorCode::QuorumTimeout,
@@ -209,8 +179,7 @@ async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
         ErrorCode::NotFound,
         ErrorCode::Unauthenticated,
     ];
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
+    let publisher = open_one_by_one(&broker).await;
     for (round, code) in (0u32..).zip(codes) {
         broker.state.change(|s| s.tricks.push_back(Trick::Refuse(code.clone())));
         let first = round * 10;
@@ -223,17 +192,14 @@ async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
 
 #[tokio::test]
 async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
-    let broker = durable(1).await;
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
-    outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
+    let broker = FakeBroker::durable(1).await;
+    let publisher = open_one_by_one(&broker).await;
+    soon(publisher.send("0", None).await.unwrap()).await.unwrap();
     broker.state.change(|s| s.tricks.push_back(Trick::Refuse(ErrorCode::LimitExceeded)));
     let too_much = publisher.send("too much", None).await.unwrap();
     let rest = send(&publisher, 1..20).await;
-    assert_eq!(outcome(too_much).await.unwrap_err().code(), Some(&ErrorCode::LimitExceeded));
-    for receipt in rest {
-        outcome(receipt).await.unwrap();
-    }
+    assert_eq!(soon(too_much).await.unwrap_err().code(), Some(&ErrorCode::LimitExceeded));
+    all_ok(rest).await;
     assert_log(&broker, 0..20);
     assert_eq!(broker.state.lock().producer_inits, 1);
 }
@@ -246,14 +212,14 @@ async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
         (RefusalReason::SequenceReused, ProducerEnd::SequenceReused),
     ];
     for (said, reason) in cases {
-        let broker = durable(1).await;
+        let broker = FakeBroker::durable(1).await;
         let client = broker.connect().await;
         let publisher = one_by_one(&client).open().await.unwrap();
-        outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
+        soon(publisher.send("0", None).await.unwrap()).await.unwrap();
         broker.state.change(|s| s.tricks.push_back(Trick::RefuseNumber(said)));
-        let refused = outcome(publisher.send("lost", None).await.unwrap()).await.unwrap_err();
+        let refused = soon(publisher.send("lost", None).await.unwrap()).await.unwrap_err();
         assert_eq!(refused, PublishError::ProducerEnded { reason, outcome_unknown: false });
-        let later = outcome(publisher.send("lost", None).await.unwrap()).await.unwrap_err();
+        let later = soon(publisher.send("lost", None).await.unwrap()).await.unwrap_err();
         assert_eq!(later, refused, "nothing is sent any more");
         let again = one_by_one(&client).open().await.unwrap();
         assert_eq!(offset(again.send("1", None).await.unwrap()).await, 1);
@@ -263,12 +229,10 @@ async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
 
 #[tokio::test]
 async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
-    let broker = durable(1).await;
-    let publisher = one_by_one(&broker.connect().await).open().await.unwrap();
+    let broker = FakeBroker::durable(1).await;
+    let publisher = open_one_by_one(&broker).await;
     for first in [0, 100, 200] {
-        for receipt in send(&publisher, first..first + 100).await {
-            outcome(receipt).await.unwrap();
-        }
+        all_ok(send(&publisher, first..first + 100).await).await;
         broker.state.change(|s| s.producers.forget());
     }
     assert_log(&broker, 0..300);
@@ -276,10 +240,9 @@ async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kep
 
 #[tokio::test]
 async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown() {
-    let mut broker = durable(1).await;
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
-    outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
+    let mut broker = FakeBroker::durable(1).await;
+    let publisher = open_one_by_one(&broker).await;
+    soon(publisher.send("0", None).await.unwrap()).await.unwrap();
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let receipt = publisher.send("1", None).await.unwrap();
     broker.state.when("taken", |s| s.record_count() == 2).await;
@@ -290,18 +253,17 @@ async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unkno
     });
     broker.restart().await;
     let reason = ProducerEnd::UnknownProducer;
-    let error = outcome(receipt).await.unwrap_err();
+    let error = soon(receipt).await.unwrap_err();
     assert_eq!(error, PublishError::ProducerEnded { reason, outcome_unknown: true });
     assert!(error.is_outcome_unknown());
 }
 
 #[tokio::test]
 async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Forbidden));
-    let client = broker.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
-    let error = outcome(publisher.send("0", None).await.unwrap()).await.unwrap_err();
+    let publisher = open_one_by_one(&broker).await;
+    let error = soon(publisher.send("0", None).await.unwrap()).await.unwrap_err();
     assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&ErrorCode::Forbidden), false));
     // A temporary refusal: the producer is requested again.
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Overloaded));
@@ -314,7 +276,7 @@ async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
 
 #[tokio::test]
 async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
-    let mut broker = durable(1).await;
+    let mut broker = FakeBroker::durable(1).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
     let publisher = one_by_one(&client).retry_idempotent(Duration::from_millis(600)).open().await.unwrap();
@@ -322,14 +284,14 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
     broker.state.when("taken", |s| s.record_count() == 1).await;
     broker.stop().await;
     let never_sent = publisher.send("1", None).await.unwrap();
-    // `outcome` gives up long before the default retry period of 60 s ends.
-    assert!(outcome(taken).await.unwrap_err().is_outcome_unknown());
-    assert!(!outcome(never_sent).await.unwrap_err().is_outcome_unknown());
+    // `soon` gives up long before the default retry period of 60 s ends.
+    assert!(soon(taken).await.unwrap_err().is_outcome_unknown());
+    assert!(!soon(never_sent).await.unwrap_err().is_outcome_unknown());
     // The publisher continues with a new producer that has no unknown outcomes.
     broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     broker.restart().await;
     let deadline = tokio::time::Instant::now() + DEADLINE;
-    while outcome(publisher.send("2", None).await.unwrap()).await.is_err() {
+    while soon(publisher.send("2", None).await.unwrap()).await.is_err() {
         assert!(tokio::time::Instant::now() < deadline, "the broker is back");
     }
     let state = broker.state.lock();
@@ -340,12 +302,11 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
 
 #[tokio::test]
 async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers() {
-    let old = durable(1).await;
+    let old = FakeBroker::durable(1).await;
     let new = old.sibling(1);
-    new.state.change(fake::State::serve_durable);
-    let client = old.connect().await;
-    let publisher = one_by_one(&client).open().await.unwrap();
-    outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
+    new.state.change(|s| s.durable = true);
+    let publisher = open_one_by_one(&old).await;
+    soon(publisher.send("0", None).await.unwrap()).await.unwrap();
     // The log has moved, along with its producer state.
     let producers = old.state.change(|s| std::mem::take(&mut s.producers));
     let records = old.state.change(|s| s.records.clone());
@@ -354,7 +315,7 @@ async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numb
     let moved = RefusalReason::NotLeader { node_id: "new".into(), addr };
     old.state.change(|s| s.tricks.push_back(Trick::RefuseNumber(moved)));
     let receipt = publisher.send("1", None).await.unwrap();
-    assert_eq!(outcome(receipt).await.unwrap().offset, Some(Offset(1)));
+    assert_eq!(soon(receipt).await.unwrap().offset, Some(Offset(1)));
     assert_log(&new, 0..2);
     assert_eq!(new.state.lock().publishes[0].number.unwrap().1, 1);
 }

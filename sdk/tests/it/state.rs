@@ -10,19 +10,13 @@ use felix_sdk::{
 };
 use felix_wire::features::Features;
 
-async fn durable(shards: u32) -> FakeBroker {
-    let broker = FakeBroker::start(shards).await;
-    broker.state.change(crate::fake::State::serve_durable);
-    broker
-}
-
 fn committed(offset: u64) -> Committed {
     Committed { shard: 0, offset: Offset(offset) }
 }
 
 #[tokio::test]
 async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     let client = broker.connect().await;
     let state = client.state("s").unwrap();
     let entry = |value: Option<&'static str>, version: Option<u64>, as_of: Option<u64>| StateEntry {
@@ -44,7 +38,7 @@ async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
 
 #[tokio::test]
 async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     let state = broker.connect().await.state("s").unwrap();
     assert_eq!(state.commit("e", "a").expect_offset(Offset(0)).send().await, Ok(committed(0)));
     let mismatch = Err(ConditionError::OffsetMismatch { tail: Offset(1) });
@@ -59,7 +53,7 @@ async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
 
 #[tokio::test]
 async fn a_commit_survives_lost_responses() {
-    let broker = durable(1).await;
+    let broker = FakeBroker::durable(1).await;
     let state = broker.connect().await.state("s").unwrap();
     for (applied, lost) in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt].iter().enumerate()
@@ -73,7 +67,7 @@ async fn a_commit_survives_lost_responses() {
 
 #[tokio::test]
 async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
-    let broker = durable(4).await;
+    let broker = FakeBroker::durable(4).await;
     let state = broker.connect().await.state("s").unwrap();
     let mut shards = std::collections::BTreeSet::new();
     for entity in 0..20 {

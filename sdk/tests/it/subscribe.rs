@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT, Shared};
+use crate::fake::{Ending, FakeBroker, SHORT_TIMEOUT, Shared, soon};
 use felix_sdk::{
     Bytes, CursorReason, Deadlines, Error, ErrorCode, Event, Gap, Item, Notice, Offset, ShardProgress,
     Shards, Start, SubscribeError, Subscription,
@@ -12,9 +12,19 @@ fn put(state: &Shared, shard: usize, records: std::ops::Range<u32>) {
     state.change(|s| s.records[shard].extend(records.map(|n| Bytes::from(n.to_string()))));
 }
 
+/// A broker with these records in shard 0.
+async fn start(shards: u32, records: std::ops::Range<u32>) -> FakeBroker {
+    let broker = FakeBroker::start(shards).await;
+    put(&broker.state, 0, records);
+    broker
+}
+
+async fn from_earliest(broker: &FakeBroker) -> Subscription {
+    broker.connect().await.subscribe("s").from(Start::Earliest).open().await.unwrap()
+}
+
 async fn item(subscription: &mut Subscription) -> Result<Event, SubscribeError> {
-    let next = tokio::time::timeout(DEADLINE, subscription.next()).await;
-    next.expect("an item in time").expect("the subscription goes on")
+    soon(subscription.next()).await.expect("the subscription goes on")
 }
 
 async fn take(subscription: &mut Subscription, count: usize) -> Vec<u32> {
@@ -41,8 +51,7 @@ async fn history_and_live_records_come_in_order_from_every_shard() {
     for shard in 0..3u32 {
         put(&broker.state, shard as usize, shard * 100..shard * 100 + 40);
     }
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&broker).await;
     let mut seen = vec![Vec::new(); 3];
     for count in 0..180 {
         if count == 50 {
@@ -65,8 +74,7 @@ async fn history_and_live_records_come_in_order_from_every_shard() {
 
 #[tokio::test]
 async fn latest_begins_after_what_is_there_and_an_offset_with_that_record() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..10);
+    let broker = start(1, 0..10).await;
     let client = broker.connect().await;
     let mut latest = client.subscribe("s").open().await.unwrap();
     let mut from = client.subscribe("s").from(Start::Offset(Offset(7))).open().await.unwrap();
@@ -79,11 +87,9 @@ async fn latest_begins_after_what_is_there_and_an_offset_with_that_record() {
 #[tokio::test]
 async fn the_hello_may_come_before_or_after_the_response() {
     for late in [false, true] {
-        let broker = FakeBroker::start(2).await;
-        broker.state.change(|s| s.hello_after_response = late);
+        let broker = FakeBroker::start_with(2, |s| s.hello_after_response = late).await;
         put(&broker.state, 1, 0..3);
-        let client = broker.connect().await;
-        let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+        let mut events = from_earliest(&broker).await;
         assert_eq!(take(&mut events, 3).await, [0, 1, 2], "late: {late}");
     }
 }
@@ -103,8 +109,7 @@ async fn one_shard_is_read_alone_and_one_that_is_not_there_is_refused() {
 
 #[tokio::test]
 async fn offsets_that_are_not_there_are_typed_errors() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..10);
+    let broker = start(1, 0..10).await;
     broker.state.change(|s| s.held_from = 4);
     let client = broker.connect().await;
     for (offset, reason, available) in [(3, CursorReason::TooOld, 4), (11, CursorReason::InFuture, 10)] {
@@ -115,18 +120,15 @@ async fn offsets_that_are_not_there_are_typed_errors() {
 
 #[tokio::test]
 async fn an_unknown_stream_is_a_typed_error() {
-    let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.stream_known = false);
+    let broker = FakeBroker::start_with(1, |s| s.stream_known = false).await;
     let client = broker.connect().await;
     assert_eq!(client.subscribe("s").open().await.err(), Some(SubscribeError::UnknownStream));
 }
 
 #[tokio::test]
 async fn a_lost_connection_is_resumed_without_loss_or_repetition() {
-    let mut broker = FakeBroker::start(2).await;
-    put(&broker.state, 0, 0..5);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut broker = start(2, 0..5).await;
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 5).await, range(0..5));
     for round in 1..=3 {
         broker.stop().await;
@@ -141,10 +143,8 @@ async fn a_lost_connection_is_resumed_without_loss_or_repetition() {
 #[tokio::test]
 async fn every_way_a_broker_ends_a_live_shard_is_followed_from_the_next_record() {
     for ending in [Ending::Moved, Ending::Lagged, Ending::Fin, Ending::Error(ErrorCode::Draining)] {
-        let broker = FakeBroker::start(1).await;
-        put(&broker.state, 0, 0..20);
-        let client = broker.connect().await;
-        let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+        let broker = start(1, 0..20).await;
+        let mut events = from_earliest(&broker).await;
         assert_eq!(take(&mut events, 20).await, range(0..20));
         end(&broker.state, ending.clone());
         put(&broker.state, 0, 20..30);
@@ -175,8 +175,7 @@ async fn a_moved_shard_is_followed_to_the_broker_that_is_named() {
     let new = old.sibling(1);
     put(&old.state, 0, 0..3);
     put(&new.state, 0, 0..6);
-    let client = old.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&old).await;
     assert_eq!(take(&mut events, 3).await, range(0..3));
     end(&old.state, Ending::MovedTo { node_id: "b".into(), addr: new.addr.to_string() });
     assert_eq!(take(&mut events, 3).await, range(3..6));
@@ -190,8 +189,7 @@ async fn a_broker_that_does_not_lead_points_to_the_one_that_does() {
     put(&leader.state, 0, 0..3);
     let address = leader.addr.to_string();
     entry.state.change(|s| s.leader = Some(("b".to_owned(), address)));
-    let client = entry.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&entry).await;
     assert_eq!(take(&mut events, 3).await, range(0..3));
 }
 
@@ -201,22 +199,20 @@ async fn a_deleted_stream_and_a_revoked_credential_end_the_subscription() {
     let mut events = client.subscribe("s").open().await.unwrap();
     end(&broker.state, Ending::Deleted);
     assert_eq!(item(&mut events).await, Err(SubscribeError::StreamDeleted { shard: 0 }));
-    assert_eq!(tokio::time::timeout(DEADLINE, events.next()).await.unwrap(), None);
+    assert_eq!(soon(events.next()).await, None);
     let mut events = client.subscribe("s").open().await.unwrap();
     end(&broker.state, Ending::Error(ErrorCode::Revoked));
     let error = item(&mut events).await.unwrap_err();
     assert_eq!(error.code(), Some(&ErrorCode::Revoked));
     assert!(error.ends_shard());
-    assert_eq!(tokio::time::timeout(DEADLINE, events.next()).await.unwrap(), None);
+    assert_eq!(soon(events.next()).await, None);
 }
 
 #[tokio::test]
 async fn a_restarted_stream_in_memory_is_a_gap_and_then_everything_it_has() {
-    let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.boot = Some(1));
+    let mut broker = FakeBroker::start_with(1, |s| s.boot = Some(1)).await;
     put(&broker.state, 0, 0..8);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 8).await, range(0..8));
     // The same incarnation: nothing is missing.
     broker.restart().await;
@@ -237,11 +233,9 @@ async fn a_restarted_stream_in_memory_is_a_gap_and_then_everything_it_has() {
 
 #[tokio::test]
 async fn a_shorter_stream_in_memory_after_a_restart_is_a_gap_too() {
-    let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.boot = Some(1));
+    let mut broker = FakeBroker::start_with(1, |s| s.boot = Some(1)).await;
     put(&broker.state, 0, 0..8);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&broker).await;
     take(&mut events, 8).await;
     broker.stop().await;
     broker.state.change(|s| {
@@ -257,8 +251,7 @@ async fn a_shorter_stream_in_memory_after_a_restart_is_a_gap_too() {
 
 #[tokio::test]
 async fn positions_go_on_where_an_earlier_subscription_was() {
-    let broker = FakeBroker::start(2).await;
-    put(&broker.state, 0, 0..6);
+    let broker = start(2, 0..6).await;
     put(&broker.state, 1, 50..54);
     let client = broker.connect().await;
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
@@ -298,8 +291,8 @@ async fn a_busy_reader_stops_the_broker_and_not_the_connection_and_loses_nothing
 
 #[tokio::test]
 async fn dropping_a_subscription_unsubscribes() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..1);
+    let broker = start(1, 0..1).await;
+    // The client outlives the subscription, so its connection stays open.
     let client = broker.connect().await;
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     take(&mut events, 1).await;
@@ -313,15 +306,14 @@ async fn a_refused_shard_fails_the_whole_subscription() {
     let broker = FakeBroker::start(3).await;
     broker.state.change(|s| s.leader = Some(("nowhere".to_owned(), "127.0.0.1:1".to_owned())));
     let deadlines = Deadlines { connect: SHORT_TIMEOUT, request: 2 * SHORT_TIMEOUT, ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let client = broker.connect_with(deadlines).await;
     let error = client.subscribe("s").open().await.err().unwrap();
     assert!(matches!(error, SubscribeError::Failed { error: Error::Lost { .. }, .. }), "{error:?}");
 }
 
 /// The next item of any kind.
 async fn any_item(subscription: &mut Subscription) -> Item {
-    let next = tokio::time::timeout(DEADLINE, subscription.next_item()).await;
-    next.expect("an item in time").expect("the subscription goes on")
+    soon(subscription.next_item()).await.expect("the subscription goes on")
 }
 
 async fn notice(subscription: &mut Subscription) -> Notice {
@@ -337,10 +329,8 @@ fn only(subscription: &Subscription) -> ShardProgress {
 
 #[tokio::test]
 async fn an_outage_is_reported_in_order_and_loses_no_records() {
-    let mut broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..5);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut broker = start(1, 0..5).await;
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 5).await, range(0..5));
     broker.stop().await;
     assert!(matches!(notice(&mut events).await, Notice::Away { shard: 0, .. }));
@@ -361,10 +351,8 @@ async fn an_outage_is_reported_in_order_and_loses_no_records() {
 
 #[tokio::test]
 async fn a_slow_reader_and_a_move_are_reported_and_lose_nothing() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..3);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let broker = start(1, 0..3).await;
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 3).await, range(0..3));
     end(&broker.state, Ending::Lagged);
     assert_eq!(notice(&mut events).await, Notice::Lagged { shard: 0, from: Offset(3) });
@@ -379,10 +367,8 @@ async fn a_slow_reader_and_a_move_are_reported_and_lose_nothing() {
 
 #[tokio::test]
 async fn a_subscription_knows_when_it_has_everything_that_was_there() {
-    let broker = FakeBroker::start(2).await;
-    put(&broker.state, 0, 0..7);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let broker = start(2, 0..7).await;
+    let mut events = from_earliest(&broker).await;
     put(&broker.state, 0, 7..9);
     let caught_up = |events: &Subscription| {
         events.progress().map(|shard| shard.is_caught_up().unwrap()).collect::<Vec<_>>()
@@ -396,11 +382,9 @@ async fn a_subscription_knows_when_it_has_everything_that_was_there() {
 
 #[tokio::test]
 async fn offsets_without_records_at_the_end_are_passed() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..10);
+    let broker = start(1, 0..10).await;
     broker.state.change(|s| s.empty_from = Some(6));
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 6).await, range(0..6));
     assert_eq!(notice(&mut events).await, Notice::Passed { shard: 0 });
     assert_eq!(only(&events).next.unwrap().next, Offset(10));
@@ -414,8 +398,7 @@ async fn offsets_without_records_at_the_end_are_passed() {
 
 #[tokio::test]
 async fn records_that_went_while_the_broker_was_away_are_a_typed_end() {
-    let mut broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..5);
+    let mut broker = start(1, 0..5).await;
     let client = broker.connect().await;
     for (held_from, kept, reason, available) in
         [(8, 12, CursorReason::TooOld, 8), (0, 3, CursorReason::InFuture, 3)]
@@ -437,10 +420,8 @@ async fn records_that_went_while_the_broker_was_away_are_a_typed_end() {
 
 #[tokio::test]
 async fn a_store_outage_is_one_interruption_and_skips_nothing() {
-    let broker = FakeBroker::start(1).await;
-    put(&broker.state, 0, 0..5);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    let broker = start(1, 0..5).await;
+    let mut events = from_earliest(&broker).await;
     assert_eq!(take(&mut events, 5).await, range(0..5));
     broker.state.change(|s| s.ending = Some((u64::MAX, Ending::Error(ErrorCode::Storage))));
     put(&broker.state, 0, 5..8);

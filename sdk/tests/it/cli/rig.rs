@@ -6,7 +6,7 @@ use std::process::Child;
 use felix_sdk::Bytes;
 
 use crate::cli::{Done, Place, within};
-use crate::fake::{FakeBroker, State, TENANT, TOKEN};
+use crate::fake::{FakeBroker, TENANT, TOKEN};
 
 /// A broker with a durable stream, and what `felix` needs to reach it.
 pub struct Rig {
@@ -18,8 +18,7 @@ pub struct Rig {
 
 impl Rig {
     pub async fn start(shards: u32) -> Rig {
-        let broker = FakeBroker::start(shards).await;
-        broker.state.change(State::serve_durable);
+        let broker = FakeBroker::durable(shards).await;
         let place = Place::new();
         let (address, ca) = (broker.addr, place.write("ca.pem", broker.ca_pem()));
         let target =

@@ -26,7 +26,7 @@ pub struct Write {
 pub type Added = (String, i64, i64);
 
 /// The state of the cache and its counters. Offsets count from 0 in each shard.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Caches {
     pub known: bool,
     pub shards: u32,
@@ -48,18 +48,7 @@ pub struct Caches {
 
 impl Caches {
     pub fn new(shards: u32) -> Self {
-        Self {
-            known: true,
-            shards,
-            log: vec![Vec::new(); shards as usize],
-            values: BTreeMap::new(),
-            compacted: 0,
-            counters: HashMap::new(),
-            producers: HashMap::new(),
-            adders: Vec::new(),
-            watches: Vec::new(),
-            cut_after: None,
-        }
+        Self { known: true, shards, log: vec![Vec::new(); shards as usize], ..Self::default() }
     }
 
     pub fn shard(&self, key: &str) -> u32 {

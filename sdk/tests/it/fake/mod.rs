@@ -40,10 +40,16 @@ pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each shard's share is 16 batches and 16 KiB.
 const BUNDLE_WINDOW: BundleWindow = BundleWindow { batches: 256, bytes: 256 << 10 };
 
+/// Awaits something that must happen within [`DEADLINE`].
+pub async fn soon<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
+}
+
 /// When publishes are acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub enum AckTiming {
     /// At once, in order.
+    #[default]
     Prompt,
     /// None until this is changed; publishes are taken and stored.
     Held,
@@ -94,12 +100,14 @@ pub enum Trick {
     RefuseNumber(RefusalReason<'static>),
 }
 
+#[derive(Default)]
 pub struct State {
     pub tokens: HashSet<String>,
     pub auths: Vec<String>,
     pub features: Features,
     pub window: u32,
-    pub bundle_window: BundleWindow,
+    /// Leaves no room for bundles, so that every shard gets a stream of its own, as it does under heavy load.
+    pub own_streams: bool,
     /// The connection and stream of each bundle, and of each other publish frame.
     pub bundles: Vec<(usize, quinn::StreamId)>,
     pub plain_frames: Vec<(usize, quinn::StreamId)>,
@@ -164,63 +172,23 @@ impl State {
     fn new(shards: u32) -> Self {
         Self {
             tokens: HashSet::from([TOKEN.to_owned()]),
-            auths: Vec::new(),
             features: Features::KNOWN | Features::SDK | Features::METADATA_ENABLED | Features::QUEUES_ENABLED,
             window: 32,
-            bundle_window: BUNDLE_WINDOW,
-            bundles: Vec::new(),
-            plain_frames: Vec::new(),
-            stalled: HashSet::new(),
-            cores: None,
-            ignore_aim: false,
-            aims: Vec::new(),
-            draining: false,
             stream_known: true,
-            failed_lookups: 0,
             shards,
             mapping: KeyMapping::JumpHash,
-            owner: None,
             generation: 1,
-            leader: None,
             records: vec![Vec::new(); shards as usize],
-            held_from: 0,
-            boot: None,
-            ack_timing: AckTiming::Prompt,
-            refuse_next: VecDeque::new(),
-            tricks: VecDeque::new(),
-            durable: false,
             keeps_producers: true,
-            producers: Producers::default(),
-            producer_inits: 0,
-            refuse_producer: None,
-            publishes: Vec::new(),
-            unanswered: 0,
-            unanswered_most: 0,
-            subscribes: Vec::new(),
-            refuse_subscribes: VecDeque::new(),
-            hello_after_response: false,
             event_frame_records: 16,
-            ending: None,
-            empty_from: None,
-            event_bytes_written: 0,
-            event_streams: 0,
-            open_connections: 0,
-            last_close: None,
             next_id: 1,
             caches: Caches::new(shards),
-            requests: Requests::default(),
-            commits: commits::Commits::default(),
+            ..Self::default()
         }
     }
 
-    /// Serves a stream on disk and the producers that publish to it.
-    pub fn serve_durable(&mut self) {
-        self.durable = true;
-    }
-
-    /// Leaves no room for bundles, so that every shard gets a stream of its own, as it does under heavy load.
-    pub fn force_own_streams(&mut self) {
-        self.bundle_window.bytes = 0;
+    pub fn bundle_window(&self) -> BundleWindow {
+        if self.own_streams { BundleWindow { bytes: 0, ..BUNDLE_WINDOW } } else { BUNDLE_WINDOW }
     }
 
     pub fn record_count(&self) -> usize {
@@ -277,6 +245,18 @@ pub struct FakeBroker {
 impl FakeBroker {
     pub async fn start(shards: u32) -> Self {
         Self::start_at(Ipv4Addr::LOCALHOST.into(), shards).await
+    }
+
+    /// A broker whose state `setup` has changed.
+    pub async fn start_with<T>(shards: u32, setup: impl FnOnce(&mut State) -> T) -> Self {
+        let broker = Self::start(shards).await;
+        broker.state.change(setup);
+        broker
+    }
+
+    /// A broker that serves a stream on disk and the producers that publish to it.
+    pub async fn durable(shards: u32) -> Self {
+        Self::start_with(shards, |s| s.durable = true).await
     }
 
     /// A broker and a client of it.
@@ -376,6 +356,10 @@ impl FakeBroker {
 
     pub async fn connect(&self) -> Client {
         self.client().connect().await.expect("the broker accepts")
+    }
+
+    pub async fn connect_with(&self, deadlines: Deadlines) -> Client {
+        self.client().deadlines(deadlines).connect().await.expect("the broker accepts")
     }
 }
 

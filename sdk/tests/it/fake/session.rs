@@ -246,7 +246,7 @@ impl Session {
                 publish_window: Some(s.window),
                 cores: s.cores,
                 core,
-                bundle_window: Some(s.bundle_window),
+                bundle_window: Some(s.bundle_window()),
                 private_version: None,
             }
         };
