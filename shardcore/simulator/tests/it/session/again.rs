@@ -57,9 +57,11 @@ fn encode(number: u64, sent: &Sent) -> BytesMut {
         }
         Sent::Broken { at, cut } => return broken(publish(number, Some(b"k"), 20), *at, *cut),
         Sent::Width { shards } => {
-            messages::publish_width(*shards, KeyMapping::JumpHash).encode_frame(&mut out)
+            messages::publish_width(*shards, KeyMapping::JumpHash).encode_frame(&mut out);
         }
-        Sent::Cached => messages::get(number, "s", "k").encode_frame(&mut out),
+        Sent::Cached => {
+            messages::get(number, "s", "k").encode_frame(&mut out);
+        }
     }
     out
 }
