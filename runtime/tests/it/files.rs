@@ -286,7 +286,7 @@ fn locks_exclude_other_holders_and_are_waited_for() {
         wait_for_release.recv().expect("told to");
         other.unlock().expect("held");
     });
-    on_core(&dir, SETTINGS, |core| {
+    on_core(&dir, SETTINGS, move |core| {
         let lock = |file, kind, wait| Op::Lock { file, kind, wait };
         let (one, _) = core.open("a", plain(OpenMode::Write));
         let (two, _) = core.open("a", OpenFlags::dsync(OpenMode::Write));
@@ -373,7 +373,7 @@ fn many_open_files_share_a_few_descriptors() {
     let dir = Dir::on_disk("parking");
     let many = fs::canonicalize(&dir.0).unwrap().join("many");
     fs::create_dir(&many).unwrap();
-    on_core(&dir, SETTINGS, |core| {
+    on_core(&dir, SETTINGS, move |core| {
         core.files.limit_descriptors("many", 3);
         let mut files = Vec::new();
         for name in 0..20 {
