@@ -494,5 +494,4 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
     ],
 )
 def test_a_wrong_file_is_a_usage_error(eu, settings, message):
-    done = eu.run("bridge", "run", Bridge(eu, eu, **{"streams": ["a"]} | settings).file, check=False)
-    assert done.returncode == 2 and message in done.stderr, done
+    eu.refused(message, "bridge", "run", Bridge(eu, eu, **{"streams": ["a"]} | settings).file, status=2)

@@ -131,7 +131,7 @@ def consume(cluster, group, topic, count):
 
 
 def is_settled(cluster):
-    health = cluster.get("/v1/cluster/health")
+    health = cluster.health()
     return health["healthy"] and health["max_lag"] == 0
 
 
@@ -340,7 +340,7 @@ def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(releas
         config = f"--config={cluster.files / 'ctrl.toml'}"
         assert cluster.offline(config, "restore", "--drill", cluster.files / "catalog.json").returncode == 0
         cluster.start(1).node("drill").start()
-        until("the history is served", lambda: cluster.run("stream", "stats", "solo", check=False).returncode == 0)
+        until("the history is served", lambda: cluster.works("stream", "stats", "solo"))
         assert cluster.replay("solo") == LINES
 
 

@@ -129,15 +129,15 @@ def test_a_restored_catalog_changes_nothing_in_the_store_of_a_live_cluster(clust
         # The catalog has the live broker's address, but must not send clients there.
         copy.start(1).node("extra").start()
         trim = copy.spawn("stream", "purge", "written", "--yes")
-        assert copy.run("pub", "written", "--retry-for=2s", stdin="drill\n", check=False).returncode != 0
+        assert not copy.works("pub", "written", "--retry-for=2s", stdin="drill\n")
         trim.kill()
         copy.run("node", "deregister", NAMES[0], "--yes")
         copy.node(NAMES[0], f"--accept-lost-volume={volume}").start()
-        until("the history is served", lambda: copy.run("stream", "stats", "written", check=False).returncode == 0)
+        until("the history is served", lambda: copy.works("stream", "stats", "written"))
         copy.run("pub", "written", stdin="drill\n")
         copy.run("stream", "rm", "removed", "--yes")
         for flags in [[], ["--delete", "--yes"]]:
-            assert copy.run("stream", "backup", "written", *flags, check=False).returncode != 0
+            assert not copy.works("stream", "backup", "written", *flags)
         key = copy.run("key", "create", "tenant-admin", "--permission=tenant.manage:tenant:main").stdout
         (tmp_path / "tenant.key").write_text(key)
         as_tenant = copy.run("stream", "backups", "written", f"--credential-file={tmp_path}/tenant.key", check=False)
@@ -201,7 +201,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         drill.run("pub", "file", stdin="drill\n")
         assert "recovery_drill" in drill.findings()
         token = drill.admin_token("felix-broker")
-        assert cluster.run("stream", "purge", "file", "--yes", f"--token={token}", check=False).returncode != 0
+        assert not cluster.works("stream", "purge", "file", "--yes", f"--token={token}")
         assert "cannot be confirmed" in drill.run("cluster", "recovery", "confirm", "--yes", check=False).stderr
         publish(content[half : half + 40 * size])
         cluster.until_uploaded("file")
@@ -348,8 +348,7 @@ def test_a_lower_retention_limit_says_what_it_removes(cluster):
     assert cluster.run("stream", "set", "audit", "--retention-age", "8d").stderr == ""
 
     for flags, cause in [(["7", "--yes"], "add a unit"), (["1s"], "pass --yes")]:
-        refused = cluster.run("stream", "set", "audit", "--retention-age", *flags, check=False)
-        assert refused.returncode == 2 and cause in refused.stderr
+        cluster.refused(cause, "stream", "set", "audit", "--retention-age", *flags, status=2)
     assert "permanently remove" in cluster.run("stream", "set", "audit", "--retention-age=1s", "--yes").stderr
     until("a script's limit applies", lambda: start_of(cluster, "audit"), WAIT_S)
 

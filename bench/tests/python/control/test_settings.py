@@ -116,7 +116,7 @@ def test_a_store_is_checked_when_it_is_set_and_keeps_its_place_while_it_has_a_hi
         cluster.run("stream", "move-history", "pii", "--tier=backup")
         cluster.run("cluster", "unset", "offload_dir")
         assert [store["name"] for store in cluster.json("store", "ls")] == ["backup"]
-        assert cluster.run("sub", "pii", "--from=earliest", "--until-end").stdout == "kept\n"
+        assert cluster.replay("pii") == "kept\n"
 
 
 def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
@@ -149,7 +149,6 @@ def test_a_join_warns_of_what_a_new_machine_does_not_get(tmp_path):
         assert cluster.json("store", "ls")
         token, port = cluster.run("invite", "second").stdout, free_block(6)
         join = ["join", tmp_path / "second", "--token-file=-", f"--port={port}", f"--broker-port={port + 3}"]
-        wrong = cluster.run(*join, "--set=region_bridges=a>b", stdin=token, check=False)
-        assert wrong.returncode == 2 and "felix cluster set" in wrong.stderr
+        cluster.refused("felix cluster set", *join, "--set=region_bridges=a>b", stdin=token, status=2)
         warnings = cluster.run(*join, stdin=token).stderr
         assert all(text in warnings for text in ["has --zone a", "has --set region_id=eu", "the store `default`"])

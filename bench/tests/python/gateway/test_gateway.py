@@ -14,8 +14,8 @@ import sys
 import time
 
 import pytest
-
 from measure.polls import POLL, Poller
+
 from support.certificates import write_authority_and_leaf
 from support.cluster import Cluster, granting
 from support.gateways import WAIT_S, Gateway, broker_connections, finish
@@ -758,8 +758,7 @@ def test_it_needs_tls_reloads_its_certificate_and_drains(cluster):
         ("absent.pem", "--plaintext", "--ca-file=absent.pem"),
         ("wildcard", "--plaintext", "--allow-origin=*"),
     ]:
-        done = cluster.run("gateway", "--listen=127.0.0.1:0", *flags, check=False)
-        assert done.returncode == 2 and reason in done.stderr, done
+        cluster.refused(reason, "gateway", "--listen=127.0.0.1:0", *flags, status=2)
     assert (
         "MAX_CALERS"
         in cluster.run("gateway", "--tls-cert=x", env={"FELIX_GATEWAY_MAX_CALERS": "1"}, check=False).stderr

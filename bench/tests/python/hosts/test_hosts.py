@@ -118,8 +118,7 @@ def test_the_cli_verifies_the_host_that_it_dials(small_broker, host):
     broker = small_broker()
     command = f"pub {broker.create_stream('s')} --brokers broker.test:{broker.port}"
     env = host({"broker.test": "127.0.0.1"})
-    refused = broker.run(command, stdin="record", env=env, check=False)
-    assert refused.returncode != 0 and "--server-name" in refused.stderr
+    broker.refused("--server-name", command, stdin="record", env=env)
     broker.stop()
     write_authority_and_leaf(broker.directory, hosts=["broker.test"])
     broker.start()

@@ -1,6 +1,5 @@
 """Records, logins and topics over the Kafka listener, with kcat and confluent-kafka."""
 
-import json
 import re
 import struct
 import subprocess
@@ -52,7 +51,7 @@ def test_ids_are_remembered_but_never_drop_a_kafka_record_and_bad_directives_are
     topic = dev.topic()
     record = {"value": b"v", "headers": [("felix-id", b"a"), ("felix-delay", b"5")]}
     assert dev.produce(topic, [record, record], {"enable.idempotence": True}) == [0, 1]
-    assert json.loads(dev.out(f"pub {topic} --id a -o json", stdin="v"))["duplicates"] == 1
+    assert dev.json(f"pub {topic} --id a", stdin="v")["duplicates"] == 1
     for header in [("felix-id", b"a" * 129), ("felix-delay", b"soon")]:
         with fails_with(KafkaError.INVALID_RECORD):
             dev.produce(topic, [{"value": b"v", "headers": [header]}])
@@ -179,7 +178,7 @@ def test_topics_are_created_described_altered_and_deleted(dev):
     entry = ConfigEntry("retention.bytes", "5000000", incremental_operation=AlterConfigOpType.SET)
     result(admin.incremental_alter_configs([ConfigResource("topic", "managed", incremental_configs=[entry])]))
     until("the change shows", lambda: retention() == ("60000", "5000000"))
-    stream = json.loads(dev.out("stream info managed -o json"))
+    stream = dev.json("stream info managed")
     assert stream["retention"] == {"max_age_seconds": 60, "max_size_bytes": 5_000_000}
 
     for refused, code in [

@@ -70,7 +70,7 @@ class Traffic:
 
 
 def stored_bytes(dev, topic):
-    return json.loads(dev.out(f"stream stats {topic} -o json"))["shards"][0]["bytes"]
+    return dev.json(f"stream stats {topic}")["shards"][0]["bytes"]
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
         return result(admin.describe_configs([ConfigResource("topic", "typed")]))["compression.type"].value
 
     def setting():
-        return json.loads(dev.out("stream info typed -o json")).get("compression")
+        return dev.json("stream info typed").get("compression")
 
     def is_stored_compressed():
         before = stored_bytes(dev, "typed")

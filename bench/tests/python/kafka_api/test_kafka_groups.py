@@ -1,6 +1,5 @@
 """Kafka consumer groups, with kcat and confluent-kafka."""
 
-import json
 
 import pytest
 from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaError, TopicPartition
@@ -122,7 +121,7 @@ def test_a_token_for_one_group_cannot_join_another(dev):
     topic = dev.topic()
     dev.produce(topic, [b"v"])
     grants = [f"stream.subscribe:stream:demo/default/{topic}", f"group.consume:group:demo/default/{topic}/mine"]
-    login = {"sasl.password": dev.out("token create --permission " + " --permission ".join(grants)).strip()}
+    login = {"sasl.password": dev.out("token create --permission " + " --permission ".join(grants))}
     with dev.consumer("mine", login) as consumer:
         consumer.subscribe([topic])
         assert values(take(consumer, 1)) == [b"v"]
@@ -135,7 +134,7 @@ def test_stream_read_fetches_only_a_whole_topic_and_joins_no_group(dev):
     topic = dev.topic()
     dev.produce(topic, [b"v"])
     whole, limited = (
-        {"sasl.password": dev.out(f"token create --permission stream.read:stream:demo/default/{own}").strip()}
+        {"sasl.password": dev.out(f"token create --permission stream.read:stream:demo/default/{own}")}
         for own in (topic, f"{topic}/k")
     )
     fetch = ["-C", "-t", topic, "-o", "beginning", "-e", "-q"]
@@ -150,12 +149,12 @@ def test_felix_group_list_shows_both_kinds_with_their_lag(dev):
     topic = dev.topic()
 
     def listed():
-        rows = json.loads(dev.out(f"group list {topic} -o json"))
+        rows = dev.json(f"group list {topic}")
         return [(row["kind"], row["group"], row["shards"], row["lag"]) for row in rows]
 
     dev.produce(topic, [b"v"] * 5)
     dev.out(f"group poll {topic} workers --max 1 --count 1 --ack")
     consume(dev, topic, 2)
     assert listed() == [("native", "workers", [0], 4), ("kafka", topic, [0], 3)]
-    token = dev.out("token create --permission stream.manage:stream:demo/*/*").strip()
-    assert len(json.loads(dev.out(f"group list {topic} -o json --token {token}"))) == 1
+    token = dev.out("token create --permission stream.manage:stream:demo/*/*")
+    assert len(dev.json(f"group list {topic} --token {token}")) == 1

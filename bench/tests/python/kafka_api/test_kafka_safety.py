@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import time
 
 import pytest
@@ -57,7 +56,7 @@ def test_configs_are_described_as_they_were_set_until_they_change(dev):
         assert explicit_configs(admin, topic) == config
     dev.alter_topic("rounded", {"cleanup.policy": "delete"}, AlterConfigOpType.APPEND)
     dev.alter_topic("rounded", {"retention.bytes": None}, AlterConfigOpType.DELETE)
-    stream = json.loads(dev.out("stream set rounded --retention-age 1h --yes -o json"))
+    stream = dev.json("stream set rounded --retention-age 1h --yes")
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
     until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)
@@ -110,7 +109,7 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
         ]:
             cluster.run("stream", "set", "safe", change)
             until(f"{change} takes effect", lambda error=error: error_of("all") == error)
-            codes = [finding["code"] for finding in cluster.get("/v1/cluster/health")["findings"]]
+            codes = [finding["code"] for finding in cluster.health()["findings"]]
             assert ("min_insync_unmet" in codes) == (error is not None)
         until("acks=1 still works", lambda: error_of(1) is None)
         for topic, error in [("new", KafkaError.INVALID_REPLICATION_FACTOR), ("safe", KafkaError.TOPIC_ALREADY_EXISTS)]:

@@ -71,7 +71,7 @@ def test_the_probes_hold_up_restarts_while_a_broker_rebuilds_or_the_control_plan
         assert not failing("/ready")
         site.run("placement", "limits", "--bytes-per-sec=auto")
         until_all_pass()
-        assert site.get("/v1/cluster/health")["under_replicated_shards"] == 0
+        assert site.health()["under_replicated_shards"] == 0
 
         site.active().kill()
         until("no broker may be evicted", lambda: failing("/ready?in_sync") == set(NAMES), WAIT_S)

@@ -1,6 +1,5 @@
 """Limits on copies between brokers, and their progress, as an operator uses them."""
 
-import json
 import re
 import shutil
 
@@ -26,7 +25,7 @@ def test_a_limit_survives_the_control_plane_shows_progress_and_is_lifted_live(tm
         site.start_brokers(3).run("stream", "create", "big", "--durable", "--replication-factor=3")
         site.run("pub", "big", stdin=("x" * 500_000 + "\n") * 200)
         site.until_findings()
-        leader = site.get("/v1/shard-assignments")["items"][0]["leader"]
+        leader = site.leader("big")
         wiped = next(name for name in NAMES[1:] if name != leader)
         site.nodes[wiped].stop()
         shutil.rmtree(site.files / wiped)
@@ -35,7 +34,7 @@ def test_a_limit_survives_the_control_plane_shows_progress_and_is_lifted_live(tm
         until("the time left is shown", lambda: re.search(r"MB +\d+[sm]", site.run("shard", "ls").stdout), WAIT_S)
         assert "; copies: " in site.run("cluster", "health", check=False).stderr
 
-        limits = site.run("placement", "limits", "--bytes-per-sec=auto", "--output=json").stdout
-        assert json.loads(limits) == {"bytes_per_sec": None, "copies": 3}
+        limits = site.json("placement", "limits", "--bytes-per-sec=auto")
+        assert limits == {"bytes_per_sec": None, "copies": 3}
         site.until_findings()
         assert "TO_COPY" not in site.run("shard", "ls").stdout

@@ -8,9 +8,8 @@ from support.cluster import Cluster, url_of
 from support.instances import namespaces
 from support.ports import free_block
 from support.processes import program
+from support.tiered import UNREACHABLE
 from support.waiting import suspend, until
-
-UNREACHABLE = 3
 
 
 def test_requests_are_forwarded_when_only_the_path_to_a_leader_is_cut(small_broker):

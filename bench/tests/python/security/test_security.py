@@ -228,7 +228,7 @@ def test_the_publish_quota_slows_a_publisher_and_loses_nothing(d):
 
     runs = []
     until("the quota applies", is_throttled)
-    assert d.run("sub", stream, "--from=earliest", "--until-end", *slow).stdout == "first\n" + records * len(runs)
+    assert d.replay(stream, *slow) == "first\n" + records * len(runs)
 
 
 @pytest.mark.parametrize("verb", ["pub", "commit"])

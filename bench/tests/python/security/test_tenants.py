@@ -128,4 +128,4 @@ def test_a_stream_that_cannot_upload_is_refused_before_the_others(shared):
         attempts = (shared.run("pub tiered --retry-for 15s", stdin=records, check=False) for _ in range(30))
         assert "streams that can upload" in next(done.stderr for done in attempts if done.returncode)
         shared.run("pub plain", stdin=records)
-    until("uploads have made room", lambda: shared.run("pub tiered", stdin=records, check=False).returncode == 0, 120)
+    until("uploads have made room", lambda: shared.works("pub tiered", stdin=records), 120)

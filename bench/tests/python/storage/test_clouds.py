@@ -70,7 +70,7 @@ def test_a_file_is_read_back_after_the_whole_cluster_is_lost(tmp_path, store):
     stores_file(tmp_path, store.definition)
     with started(tmp_path / "new") as new:
         new.run("cluster", "restore", "--store=archive")
-        assert new.run("sub", "lines", "--from=earliest", "--until-end").stdout == text
+        assert new.replay("lines") == text
         new.run("stream", "backup", "lines", "--name=mine", "--store=archive")
         assert store.objects("backups/main/default/lines/mine")
         new.run("stream", "backup", "lines", "--name=mine", "--store=archive", "--delete", "--yes")

@@ -101,8 +101,7 @@ def test_backups_share_what_is_unchanged_and_keep_deletes_only_what_no_backup_ne
 def test_a_backup_names_the_in_memory_streams_that_it_leaves_out(site):
     old = site("old")
     old.run("stream create ticks --memory")
-    partial = old.run("cluster backup", check=False)
-    assert partial.returncode == 1 and "stream main/default/ticks is in memory" in partial.stderr
+    old.refused("stream main/default/ticks is in memory", "cluster backup", status=1)
     old.run("cluster backup --skip-memory")
     assert [bool(own["problems"]) for own in old.json("cluster", "backups")] == [True, False]
 
@@ -141,8 +140,7 @@ def test_a_restore_resumes_and_replaces_nothing(site):
     until("the restore has begun", lambda: "key" in new.out("cache ls blobs", check=False) or interrupted.poll(), 60)
     interrupted.kill()
     new.run("cache put blobs key0 newer")
-    failed = new.run("cluster restore", check=False)
-    assert failed.returncode == 1 and "not restored: stream main/default/b: this cluster has its own" in failed.stderr
+    new.refused("not restored: stream main/default/b: this cluster has its own", "cluster restore", status=1)
     assert "restore_unfinished" in new.out("cluster health -o json", check=False)
     new.run("stream rm b --yes")
     new.run("stream rm a --yes")
@@ -196,10 +194,9 @@ def test_a_restore_whose_backup_is_gone_takes_no_other_and_can_be_ended(site):
     old.run("cluster backup")
     aside = snapshot.rename(old.directory / "snapshot")
     assert "--finish" in new.run("cluster restore", check=False).stderr
-    assert new.run("cluster restore --finish --backup 7", check=False).returncode != 0
+    assert not new.works("cluster restore --finish --backup 7")
     assert "restore_unfinished" in new.out("cluster health -o json", check=False)
-    ended = new.run("cluster restore --finish", check=False)
-    assert ended.returncode == 1 and "quotas are not applied" in ended.stderr
+    new.refused("quotas are not applied", "cluster restore --finish", status=1)
     assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
     aside.rename(snapshot)
     new.run("cluster restore")
@@ -387,7 +384,7 @@ def test_a_later_tenant_of_the_same_name_gives_its_predecessor_nothing(site):
         for name in streams:
             old.run(f"stream create {name} --durable --tier nas {login}")
             publish, stats = f"pub {name} {login}", f"stream stats {name} {login} -o json"
-            until("it is served", lambda publish=publish: old.run(publish, stdin=key, check=False).returncode == 0)
+            until("it is served", lambda publish=publish: old.works(publish, stdin=key))
             until("it is uploaded", lambda stats=stats: json.loads(old.out(stats))["total"].get("remote_bytes"), 60)
         return login
 

@@ -96,7 +96,7 @@ def test_the_first_producer_decides_the_shard_of_every_key(cluster):
         return done.returncode == 0
 
     def places(stream):
-        lines = cluster.run("sub", stream, "--from=earliest", "--until-end", "--output=json").stdout.splitlines()
+        lines = cluster.records(stream, "--output=json")
         return {(own["key"], own["shard"]) for own in map(json.loads, lines)}
 
     hashed = {"murmur2": "murmur2_random", "crc32": "consistent_random", "fnv1a": "fnv1a_random"}
@@ -152,8 +152,7 @@ def test_what_compaction_cannot_honor_is_refused(cluster):
         ("stream create lagging --durable --compact-min-lag=1h", "--compact"),
         ("stream set table --tombstone-retention=5", "unit"),
     ]:
-        done = cluster.run(*command.split(), check=False)
-        assert done.returncode != 0 and reason in done.stderr, (command, done.stderr)
+        cluster.refused(reason, command)
     assert "key" in cluster.run("pub", "table", stdin="value\n", check=False).stderr
     assert "compacted" in cluster.run("pub", "table", "--key=k", "--delay=1h", stdin="value\n", check=False).stderr
     assert records(cluster, "table") == []

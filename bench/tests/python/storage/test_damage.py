@@ -111,7 +111,7 @@ def test_a_gap_stops_neither_counters_nor_a_reader_of_the_last_batch(site, lines
             overwrite(path, path.read_bytes().index(b"page-views", first_add + 1))
 
     site.restart(damage_every_replica, ["records_lost"])
-    assert site.run("counter", "get", "totals", "page-views").stdout.strip() == "3"
+    assert site.out("counter", "get", "totals", "page-views") == "3"
     assert site.records("file") == lines[:1]
 
 
@@ -275,7 +275,7 @@ def test_caches_and_compacted_streams_are_repaired(site):
 
     site.restart(damage_every_replica)
     for index, (node, value) in enumerate(zip(NAMES, values, strict=True)):
-        assert site.run("cache", "get", "settings", f"key-{index}").stdout.strip() == f"cached-{value}"
+        assert site.out("cache", "get", "settings", f"key-{index}") == f"cached-{value}"
         site.until_repaired(node, f"cached-{value}")
     assert [line for line in site.records("prices") if line != "superseded"] == latest
     leader = site.roles("prices")[0]

@@ -58,8 +58,7 @@ def test_records_expire_but_commit_state_stays_until_a_purge(tmp_path, offloads)
         assert cluster.json("stream", "show", "copy")["tier"]["retention"]["max_age_seconds"] == 2
 
         restore = ["stream", "restore", "cm", "--name=early", "--as=early"]
-        refused = cluster.run(*restore, check=False)
-        assert refused.returncode == 2 and "--keep-retention or --lift-retention" in refused.stderr
+        cluster.refused("--keep-retention or --lift-retention", *restore, status=2)
         cluster.until_findings()
         assert cluster.replay("early") == "opened\n"
         cluster.run(*restore, "--keep-retention")

@@ -1,7 +1,6 @@
 """The scrub on three brokers under a steady load, and the other background work on a cluster that holds 20 GB."""
 
 import contextlib
-import json
 import mmap
 import os
 import subprocess
@@ -48,7 +47,7 @@ def steady_load(site):
 
 
 def scrubs(site):
-    return [volume["scrub"] for volume in json.loads(site.run("volume", "ls", "--output=json").stdout)]
+    return [volume["scrub"] for volume in site.json("volume", "ls")]
 
 
 @pytest.mark.slow

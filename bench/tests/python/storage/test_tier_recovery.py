@@ -167,8 +167,7 @@ def test_a_damaged_backup_is_verified_restored_around_its_gap_and_repaired(broke
     verified = broker.run(f"{backup} --verify -o json", check=False)
     (damage,) = json.loads(verified.stdout)["damage"]
     assert verified.returncode == CONFLICT and gap.items() < damage.items() and extent["name"] in damage["problem"]
-    failed = broker.run(f"{restore} --as part", check=False)
-    assert failed.returncode == CONFLICT and "--accept-gaps" in failed.stderr
+    broker.refused("--accept-gaps", f"{restore} --as part", status=CONFLICT)
     assert broker.json(f"{restore} --as part --accept-gaps")["gaps"] == [gap]
     sound = records[: gap["start"]] + records[gap["end"] :]
     part = Stream(broker, "part", [[]])
@@ -223,14 +222,12 @@ def test_a_cluster_does_not_silently_restore_extend_or_delete_the_backup_of_anot
     stored = first.objects("backups", "")
     with BareCluster(make_folder("broker"), store=broker.store) as second:
         backup = "stream backup shared --store archive"
-        refused = second.run(f"{backup} --delete --yes", check=False)
-        assert refused.returncode == CONFLICT and f"--made-by {maker}" in refused.stderr
+        second.refused(f"--made-by {maker}", f"{backup} --delete --yes", status=CONFLICT)
         assert f"{maker}(other)" in second.run("stream backups shared --store archive").stdout
         assert f"another cluster, {maker}" in second.run("stream restore shared --store archive --as copy").stderr
 
         Stream.create(second, "shared", "", shards=2).publish(100)
-        refused = second.run(backup, check=False)
-        assert refused.returncode == CONFLICT and maker in refused.stderr
+        second.refused(maker, backup, status=CONFLICT)
         assert first.objects("backups", "") == stored
         second.run(f"{backup} --name own")
         assert second.run("stream restore shared --store archive --as other", check=False).returncode == USAGE
@@ -376,7 +373,7 @@ def test_an_added_shard_starts_no_history_in_an_empty_mount_point(make_folder):
         until("the new shard waits for the store", has_stalled, RECOVERY_S)
         root.rename(f"{root}-empty")
         mounted.rename(root)
-        until("the shard is added", lambda: broker.run("cluster health", check=False).returncode == 0, RECOVERY_S)
+        until("the shard is added", lambda: broker.works("cluster health"), RECOVERY_S)
         broker.run("pub growing --shard 1", stdin="new\n")
         stream.sent.append(["new"])
         stream.until_uploaded()

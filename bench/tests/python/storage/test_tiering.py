@@ -162,8 +162,7 @@ def test_a_deleted_stream_leaves_only_its_backups_and_only_to_its_tenant(broker)
     stream.offload(MIB // 4)
     broker.run("stream backup deleted")
     stream.publish(MIB // 4)
-    refused = broker.run("stream restore deleted", check=False)
-    assert refused.returncode == CONFLICT and "already exists" in refused.stderr
+    broker.refused("already exists", "stream restore deleted", status=CONFLICT)
     records = stream.check()
 
     other = broker.login(OTHER_TENANT)
@@ -205,8 +204,7 @@ def test_an_outage_deletes_nothing_and_readers_resume(broker):
         until("the lag is reported", lambda: broker.metric("tier_lag_bytes") > 4 * MIB)
         follower = follow(stream)
         assert "(store_unavailable)" in first_warning(follower)
-        failed = broker.run("stream backup outage --retry-for 1s", check=False)
-        assert failed.returncode == UNREACHABLE and "store `archive`" in failed.stderr
+        broker.refused("store `archive`", "stream backup outage --retry-for 1s", status=UNREACHABLE)
 
         broker.restart()
         witness.publish(4 * MIB)
@@ -262,8 +260,7 @@ def test_requests_that_wait_for_the_store_name_it(spare):
     stream = Stream.create(spare, "waiting")
     stream.offload(MIB)
     with spare.store.outage():
-        failed = spare.run("stream trim waiting --before 3 --yes", check=False)
-        assert failed.returncode != 0 and "object store has not recorded the trim" in failed.stderr
+        spare.refused("object store has not recorded the trim", "stream trim waiting --before 3 --yes")
         source = {"store": "archive", "namespace": NAMESPACE, "stream": "waiting", "backup": "latest", "ends": [1]}
         body = stream_definition("copy", 1, True, None) | {"tier": {"store": "archive", "restore": source}}
         spare.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body)
@@ -322,8 +319,7 @@ def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder,
         stream.publish(4 * MIB)
         for affected in [stream, deleted]:
             assert "not the store that the cluster uses" in affected.until_problem("store_unavailable")
-        failed = broker.run("stream backup fresh --retry-for 1s", check=False)
-        assert failed.returncode == UNREACHABLE and "felix-store-id" in failed.stderr
+        broker.refused("felix-store-id", "stream backup fresh --retry-for 1s", status=UNREACHABLE)
         broker.restart()
         stream.until_uploaded()
         stream.check()
@@ -383,8 +379,7 @@ def test_a_damaged_object_is_reported_and_can_be_put_back(broker, damage):
     assert done.returncode != 0 and "damaged" in done.stderr
     assert stream.parse(done.stdout)[0] == list(enumerate(before))
     assert path in stream.until_problem("tier_damaged")
-    failed = broker.run(f"stream backup {damage}", check=False)
-    assert failed.returncode == CONFLICT and "cannot be read" in failed.stderr
+    broker.refused("cannot be read", f"stream backup {damage}", status=CONFLICT)
     assert stream.consume("workers", len(before + after)) == before + after
     assert broker.json(f"group describe {damage} workers")[0]["dead_letters"] == len(lost)
 
@@ -639,7 +634,7 @@ def test_kills_during_deletions_keep_the_rest(cluster, cause, failpoint):
         else:
             # A trim whose broker dies has an unknown outcome.
             trim = f"stream trim expiring --before {old + 1} --yes"
-            until("the trim succeeds", lambda: cluster.run(trim, check=False).returncode == 0, RECOVERY_S)
+            until("the trim succeeds", lambda: cluster.works(trim), RECOVERY_S)
         until("the start moves", lambda: stream.manifests()[0]["start"] >= old, RECOVERY_S)
         stream.until_tidy()
         start = stream.manifests()[0]["start"]

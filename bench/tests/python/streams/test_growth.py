@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import pathlib
 import random
 import re
@@ -44,7 +43,7 @@ def publish(cluster, name, lines):
 
 
 def per_shard(cluster, name):
-    lines = cluster.run("sub", name, "--from=earliest", "--until-end", "--show-offsets").stdout.splitlines()
+    lines = cluster.records(name, "--show-offsets")
     shards = [line.split("/")[0] for line in lines]
     return {int(shard): shards.count(shard) for shard in set(shards)}
 
@@ -266,7 +265,7 @@ def test_a_catalog_from_before_the_growth_takes_the_new_shards_from_the_brokers(
     restore(cluster, tmp_path / "old")
     until("the difference is known", lambda: "newer_settings" in cluster.findings(), WAIT_S)
     confirm = ["cluster", "recovery", "confirm", "--settings=brokers", "--yes"]
-    until("it is confirmed", lambda: cluster.run(*confirm, check=False).returncode == 0, WAIT_S)
+    until("it is confirmed", lambda: cluster.works(*confirm), WAIT_S)
     cluster.until_findings()
     publish(cluster, "orders", records(600, 900))
     assert by_key(cluster.records("orders")) == by_key(records(0, 900))
@@ -282,5 +281,5 @@ def test_unkeyed_records_go_to_shard_0_unless_they_are_spread_or_given_a_shard(s
     shared.run("pub", "unkeyed", "--spread", stdin=lines)
     counts = per_shard(shared, "unkeyed")
     assert sum(counts.values()) == 12_000 and min(counts[1], counts[2], counts[0] - 4_000, counts[3] - 4_000) > 400
-    last = json.loads(shared.run("sub", "unkeyed", "--shard=1", "--last=1", "--until-end", "-o", "json").stdout)
+    last = shared.json("sub", "unkeyed", "--shard=1", "--last=1", "--until-end")
     assert last.get("key") is None

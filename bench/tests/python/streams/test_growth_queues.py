@@ -26,8 +26,7 @@ def gateway(cluster):
 
 def publish(cluster, name, keys, step, *flags):
     lines = "".join(json.dumps({"key": key, "id": f"{key}:{step}"}) + "\n" for key in keys)
-    done = cluster.run("pub", name, "--key-field=key", "--id-field=id", "-o", "json", *flags, stdin=lines)
-    return json.loads(done.stdout)
+    return cluster.json("pub", name, "--key-field=key", "--id-field=id", *flags, stdin=lines)
 
 
 def grow(cluster, name, shards):

@@ -32,8 +32,7 @@ def test_cancelling_needs_a_group_that_exists_on_some_shard(d, gateway):
     first = {"records": [{"shard": 1, "offset": 0}]}
     assert gateway.call("POST streams/mail/groups/sender/cancel", first).problem == (404, "not_found", "not_written")
     for command in ["cancel", "mail", "sender", "1/0"], ["dead", "redrive", "mail", "sender", "--all"]:
-        done = d.run("group", *command, check=False)
-        assert done.returncode == 5 and "no group `sender`" in done.stderr, done
+        d.refused("no group `sender`", "group", *command, status=5)
     assert groups() == ["senders"] and "had no group `senders`" in sought.stderr
     assert gateway.ok("POST streams/mail/groups/senders/cancel", first) == {"results": [{"cancelled": True}]}
     assert d.out("group", "poll", "mail", "senders", "--ack", "--count=1") == "two"

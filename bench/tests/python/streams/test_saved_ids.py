@@ -20,7 +20,7 @@ def cluster(tmp_path_factory):
 
 def publish(cluster, name):
     """Returns how many of the records were duplicates."""
-    return json.loads(cluster.run("pub", name, "--id-field=id", "-o", "json", stdin=LINES).stdout).get("duplicates", 0)
+    return cluster.json("pub", name, "--id-field=id", stdin=LINES).get("duplicates", 0)
 
 
 def move(cluster, name, node, shard=0):

@@ -147,8 +147,7 @@ def test_jobs_are_dropped_only_on_order_and_names_are_checked(d, q):
     d.refused("skip up to 1 unfinished job(s)", "group", "seek", q, "g", "--to=4")
     d.run("group", "seek", q, "g", "--to=0")
     for command in ["delete", q, "typo", "--yes"], ["dead", "ls", q, "typo"], ["dead", "ls", q, "typo", "--values"]:
-        done = d.run("group", *command, check=False)
-        assert done.returncode == 5 and "no group `typo`" in done.stderr, done
+        d.refused("no group `typo`", "group", *command, status=5)
 
 
 @pytest.mark.slow
