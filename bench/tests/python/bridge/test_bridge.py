@@ -269,9 +269,7 @@ def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):
 
 def test_a_promotion_names_the_missing_records_of_shards_that_no_agent_has_seen(eu, us):
     stream = eu.stream()
-    bridge = Bridge(eu, us, [stream])
-    with bridge.agent():
-        bridge.until_copied()
+    bridge = Bridge(eu, us, [stream]).copy()
     eu.run("stream", "set", stream, "--shards=3")
     eu.run("pub", stream, "--key-column=1", stdin=lines(range(30)))
     (promoted,) = bridge("promote")
@@ -319,9 +317,7 @@ def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
         limits = ["--retention-bytes=1MiB", "--retention-age=1h", "--tier-retention-age=30d"]
         home.run("stream", "create", "tiered", "--durable", "--tier=default", *limits)
         home.run("pub", "tiered", "--delay=2d", stdin="later\n")
-        bridge = Bridge(home, us, ["tiered"])
-        with bridge.agent():
-            bridge.until_copied()
+        Bridge(home, us, ["tiered"]).copy()
     kept = us.json("stream", "show", "tiered")["effective_retention"]
     assert kept == {"max_age_seconds": 30 * 86_400, "max_size_bytes": None}
 
@@ -332,9 +328,7 @@ def test_the_copy_of_a_stream_that_awaits_the_default_tier_has_its_limit(us, tmp
         until("the store is ready", lambda: store.get("felix-store-id") and home.json("store", "ls"))
         with store.outage():
             home.run("stream", "create", "awaiting", "--durable", "--retention-age=1h")
-            bridge = Bridge(home, us, ["awaiting"])
-            with bridge.agent():
-                bridge.until_copied()
+            Bridge(home, us, ["awaiting"]).copy()
     assert us.json("stream", "show", "awaiting")["effective_retention"]["max_age_seconds"] == 3_600
 
 
@@ -388,9 +382,7 @@ def test_a_pair_stops_if_tombstones_had_a_shorter_retention_while_no_agent_ran(e
     }
     for stream in changes:
         eu.run("stream", "create", stream, "--compact")
-    bridge = Bridge(eu, us, list(changes))
-    with bridge.agent():
-        bridge.until_copied()
+    bridge = Bridge(eu, us, list(changes)).copy()
     for stream, steps in changes.items():
         eu.run("pub", stream, "--key=k", "--null", stdin="k\n")
         for flags in steps:
@@ -403,16 +395,13 @@ def test_a_restored_copy_of_a_compacted_stream_continues_only_if_that_is_accepte
     eu.run("stream", "create", "table-restored", "--compact")
     eu.run("pub", "table-restored", "--key=k", stdin="value\n")
     with in_region(tmp_path, "us", *SMALL, f"--offload-dir={tmp_path / 'store'}") as away:
-        bridge = Bridge(eu, away, ["table-restored"])
-        with bridge.agent():
-            bridge.until_copied()
+        bridge = Bridge(eu, away, ["table-restored"]).copy()
         away.run("stream", "backup", "table-restored")
         away.run("stream", "rm", "table-restored", "--yes")
         away.run("stream", "restore", "table-restored", "--name=latest")
         for reason in ["was recreated", "deleted keys"]:
             assert reason in str(bridge("resume", "--yes")[0]["accepted"])
-        with bridge.agent():
-            bridge.until_copied()
+        bridge.copy()
 
 
 def test_an_intent_may_follow_one_that_was_lost(eu, us):
@@ -465,8 +454,7 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
     us.run("pub", stream, f"--header=felix-origin={origin}", stdin="first\n")
     eu.refused("matches no audit entry", "bridge", "verify", bridge.file)
     recreate(eu, bridge.audit, chained(edited))
-    with bridge.agent():
-        bridge.until_copied()
+    bridge.copy()
     eu.refused("an agent found its audit entry", "bridge", "verify", bridge.file)
     eu.run("stream", "purge", bridge.audit, "--yes")
     eu.refused("were removed", "bridge", "verify", bridge.file)

@@ -32,12 +32,6 @@ def tiered(tmp_path_factory):
         yield region
 
 
-def copy(bridge):
-    with bridge.agent():
-        bridge.until_copied()
-    return bridge
-
-
 def fill(region, stream, count):
     """Publishes small records, whose origin headers double their size."""
     for first in range(0, count, 5_000):
@@ -98,7 +92,7 @@ def test_a_copy_is_compressed_if_the_producers_of_its_source_compress(plain):
 def test_a_promotion_blames_origin_headers_only_for_what_they_add(plain):
     plain.run("stream", "create", "wide", "--durable", "--retention-bytes=1GB")
     plain.run("pub", "wide", stdin=lines(["x" * 10_000] * 150))
-    bridge = copy(Bridge(plain, plain, [["wide", "wide-copy"]]))
+    bridge = Bridge(plain, plain, [["wide", "wide-copy"]]).copy()
     plain.run("stream", "set", "wide", "--retention-bytes=1400kB", "--yes")
     (warning,) = bridge("promote")[0]["warnings"]
     assert "a shard of the copy holds 1" in warning and "origin headers" not in warning
@@ -117,7 +111,7 @@ def offloaded(tmp_path):
         limits = ["--retention-bytes=1MiB", "--tier-retention-bytes=6MB"]
         region.run("stream", "create", "source", "--durable", "--tier=default", *limits)
         fill(region, "source", 100_000)
-        copy(Bridge(region, region, [["source", "copy"]]))
+        Bridge(region, region, [["source", "copy"]]).copy()
         until("most of the copy is only in the store", is_offloaded, WAIT_S)
         region.store = tmp_path / "store"
         yield region
@@ -170,7 +164,7 @@ def test_a_delayed_job_keeps_its_due_time_when_it_is_copied_or_recovered(plain):
     stream, published = "delayed", []
     plain.run("stream", "create", stream, "--durable")
     bridge = Bridge(plain, plain, [[stream, "due"]])
-    for delay_s, cross in (1, copy), (3_600, Bridge.migrate), (2, lambda bridge: bridge("recover")):
+    for delay_s, cross in (1, Bridge.copy), (3_600, Bridge.migrate), (2, lambda bridge: bridge("recover")):
         began = time.time()
         plain.run("pub", stream, f"--delay={delay_s}s", stdin=f"{delay_s}\n")
         published.append((began + delay_s - 0.001, time.time() + delay_s + 0.001))
@@ -205,7 +199,7 @@ def test_a_copy_without_saved_settings_is_raised_with_permission_and_never_lower
     pairs = [["raised", "raised-copy"], ["archived", "archive"]]
     for stream, _ in pairs:
         plain.run("stream", "create", stream, "--durable", "--retention-age=1h", "--retention-bytes=1GB")
-    audit = copy(Bridge(plain, plain, pairs, settings=False)).audit
+    audit = Bridge(plain, plain, pairs, settings=False).copy().audit
     for stream in "raised", "archive":
         plain.run("stream", "set", stream, "--retention-age=30d")
     actions = ["stream.publish:stream", "stream.subscribe:stream", "cache.read:cache", "cache.write:cache"]
@@ -286,7 +280,7 @@ def test_failing_back_restores_the_tier_and_compaction(plain, tiered):
     tiered.run("stream", "create", "history", "--durable", "--retention-bytes=1MB", "--tier-retention-age=365d")
     tiered.run("stream", "create", "table", "--compact")
     tiered.run("pub", "table", "--key=k", stdin="old\nnew\n")
-    away = copy(Bridge(tiered, plain, streams))
+    away = Bridge(tiered, plain, streams).copy()
     tiered.run("stream", "set", "table", "--compact-max-lag=200ms")
     before = list(map(settings, streams))
     assert "whole history on disk" in away.migrate()[0]["warnings"][0]
@@ -333,7 +327,7 @@ def test_recover_publishes_each_missing_record_once_with_its_metadata(plain, tie
 
     plain.run("stream", "create", "late", "--durable", "--shards=2")
     plain.run("stream", "create", "prices", "--compact")
-    bridge = copy(Bridge(plain, tiered, ["late", "prices"]))
+    bridge = Bridge(plain, tiered, ["late", "prices"]).copy()
     sent = {"key": b"k", "value": b"\xff\n", "headers": [("h", b"1")], "timestamp": 1_000}
     plain.produce("late", [sent | {"partition": shard} for shard in (0, 1)])
     plain.run("pub", "prices", "--key-column=1", stdin="tea\t1\ncoffee\t1\n")

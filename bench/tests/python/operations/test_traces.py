@@ -53,9 +53,7 @@ def test_a_kafka_record_keeps_its_trace_in_fetches_groups_and_across_the_bridge(
         until("the poll", lambda: home.names(2).count(f"deliver {stream}") == 2)
         assert home.names(1) == []
 
-        bridge = Bridge(eu, us, [stream])
-        with bridge.agent():
-            bridge.until_copied()
+        Bridge(eu, us, [stream]).copy()
         until("the commit of the copy", lambda: f"commit {stream}" in away.names(2))
         assert traceparent(2) in json.dumps(us.records(stream, "--output=json"))
 

@@ -74,6 +74,12 @@ class Bridge:
     def trail(self, kind: str) -> list[dict[str, Any]]:
         return [entry for entry in map(json.loads, self.home.records(self.audit)) if entry["type"] == kind]
 
+    def copy(self) -> "Bridge":
+        """Runs an agent until it has copied everything."""
+        with self.agent():
+            self.until_copied()
+        return self
+
     def migrate(self) -> list[dict[str, Any]]:
         """Copies, promotes and verifies every pair. Returns what `promote` reports."""
         with self.agent():
