@@ -176,8 +176,7 @@ def test_groups_continue_at_translated_positions_without_the_source(eu, us):
         eu.run("group", "poll", stream, group, "--ack", "--count=3")
     eu.run("group", "dead", "redrive", stream, "redriven", claim.rpartition("/")[0])
     for group, offset in [("kafka", eu.read(stream, 7)[6].offset()), ("ahead", 1000)]:
-        with eu.consumer(group) as consumer:
-            consumer.commit(offsets=[TopicPartition(stream, 0, offset)], asynchronous=False)
+        eu.commit_offset(group, stream, offset)
     bridge = Bridge(eu, us, [stream])
     with bridge.agent():
         bridge.until_copied()
@@ -203,10 +202,6 @@ def test_groups_that_the_destination_uses_are_left_alone(eu, us):
     def work(region, group, count):
         return region.out("group", "poll", stream, group, "--ack", f"--count={count}", "--wait=100ms").split()
 
-    def commit(region, offset):
-        with region.consumer("own-kafka") as consumer:
-            consumer.commit(offsets=[TopicPartition(stream, 0, offset)], asynchronous=False)
-
     def lags():
         return {row["group"]: row["lag"] for row in us.json("group", "ls", stream)}
 
@@ -219,10 +214,10 @@ def test_groups_that_the_destination_uses_are_left_alone(eu, us):
         bridge.until_copied()
         until("the groups follow", lambda: lags() == {"adopted": 9, "standby": 9}, WAIT_S)
     assert [work(us, group, 2) for group in ["adopted", "own"]] == [["1", "2"], ["first", "1"]]
-    commit(us, us.read(stream, 3)[2].offset())
+    us.commit_offset("own-kafka", stream, us.read(stream, 3)[2].offset())
     for group in "adopted", "own", "standby":
         work(eu, group, 7)
-    commit(eu, 8)
+    eu.commit_offset("own-kafka", stream, 8)
     own = {"adopted": 7, "own": 8, "own-kafka": 8}
     with bridge.agent():
         until("the standby follows", lambda: lags()["standby"] == 2, WAIT_S)

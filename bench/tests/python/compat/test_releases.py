@@ -40,7 +40,6 @@ from compat.recordings import (
 from compat.releases import RELEASED
 from support.cluster import WAIT_S, Cluster
 from support.gateways import Gateway
-from support.kafka_clients import take
 from support.ports import free_block
 from support.processes import ROOT, end, program
 from support.waiting import in_time, until
@@ -122,14 +121,6 @@ def start(cluster):
     return cluster
 
 
-def consume(cluster, group, topic, count):
-    with cluster.consumer(group, {"enable.auto.commit": False}) as consumer:
-        consumer.subscribe([topic])
-        found = take(consumer, int(count))
-        consumer.commit(found[-1], asynchronous=False)
-    return [repr([each.key(), each.value(), each.headers()]) for each in found]
-
-
 def is_settled(cluster):
     health = cluster.health()
     return health["healthy"] and health["max_lag"] == 0
@@ -184,8 +175,9 @@ class Script:
                 return until("it is healthy and no replica lags", lambda: is_settled(cluster), WAIT_S)
             case ["COMPACTED", stream, count]:
                 return until(line, lambda: len(cluster.replay(stream).splitlines()) == int(count), WAIT_S)
-            case ["KAFKA", *arguments]:
-                return consume(cluster, *arguments)
+            case ["KAFKA", group, topic, count]:
+                found = cluster.consume(group, topic, int(count))
+                return [repr([each.key(), each.value(), each.headers()]) for each in found]
             case ["PRODUCE", topic, codec]:
                 records = [{"key": codec, "value": f"{codec} {number} " * 20} for number in range(3)]
                 return cluster.produce(topic, records, {"compression.type": codec, "linger.ms": 10_000})

@@ -180,10 +180,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
     watch_health(cluster, "file")
     publish(content[:half])
     cluster.until_uploaded("file")
-    with cluster.consumer("readers", {"enable.auto.commit": False}) as consumer:
-        consumer.subscribe(["file"])
-        first = take(consumer, 10)
-        consumer.commit(first[-1], asynchronous=False)
+    first = cluster.consume("readers", "file", 10)
     cluster.until_findings()
     (tmp_path / "notes").write_text("precious")
     assert [cluster.run("cluster", "backup", name, check=False).returncode for name in ["notes", "verify"]] == [2, 2]
@@ -224,20 +221,13 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
 
 
 def test_a_kafka_group_that_was_just_in_use_starts_from_its_restored_offsets(cluster):
-    def next_record(topic):
-        with cluster.consumer("readers", {"enable.auto.commit": False}) as consumer:
-            consumer.subscribe([topic])
-            [record] = take(consumer, 1)
-            consumer.commit(record, asynchronous=False)
-        return record.value()
-
     cluster.node(NAMES[0]).start()
     cluster.run("stream", "create", "orders", "--durable")
     cluster.run("pub", "orders", stdin=NUMBERS)
-    assert next_record("orders") == b"0"
+    assert values(cluster.consume("readers", "orders", 1)) == [b"0"]
     cluster.run("stream", "backup", "orders")
     cluster.run("stream", "restore", "orders", "--as=copy")
-    assert next_record("copy") == b"1"
+    assert values(cluster.consume("readers", "copy", 1)) == [b"1"]
 
 
 def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):

@@ -7,7 +7,7 @@ import time
 
 import pytest
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from support.dev import kafka_dev  # noqa: F401
 from support.kafka_clients import fails_with, result, values
@@ -167,7 +167,7 @@ def test_topics_are_created_described_altered_and_deleted(dev):
         return admin.list_topics(timeout=DEADLINE_S).topics
 
     def retention():
-        configs = result(admin.describe_configs([ConfigResource("topic", "managed")]))
+        configs = dev.topic_configs("managed")
         return configs["retention.ms"].value, configs["retention.bytes"].value
 
     new = NewTopic("managed", 3, config={"retention.ms": "60000", "cleanup.policy": "delete"})
@@ -175,8 +175,7 @@ def test_topics_are_created_described_altered_and_deleted(dev):
     result(admin.create_topics([new]))
     assert len(topics()["managed"].partitions) == 3
     assert retention() == ("60000", "-1")
-    entry = ConfigEntry("retention.bytes", "5000000", incremental_operation=AlterConfigOpType.SET)
-    result(admin.incremental_alter_configs([ConfigResource("topic", "managed", incremental_configs=[entry])]))
+    dev.alter_topic("managed", {"retention.bytes": "5000000"})
     until("the change shows", lambda: retention() == ("60000", "5000000"))
     stream = dev.json("stream info managed")
     assert stream["retention"] == {"max_age_seconds": 60, "max_size_bytes": 5_000_000}

@@ -16,9 +16,8 @@ from support.processes import end
 from support.waiting import DEADLINE_S, until
 
 
-def explicit_configs(admin, topic):
-    configs = result(admin.describe_configs([ConfigResource("topic", topic)]))
-    return {name: entry.value for name, entry in configs.items() if not entry.is_default}
+def explicit_configs(dev, topic):
+    return {name: entry.value for name, entry in dev.topic_configs(topic).items() if not entry.is_default}
 
 
 def min_insync(admin, topic):
@@ -46,25 +45,24 @@ def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
 
 
 def test_configs_are_described_as_they_were_set_until_they_change(dev):
-    admin = AdminClient(dev.config())
     for topic, config in {
         "defaults": {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"},
         "largest": {"retention.ms": str(2**63 - 1), "delete.retention.ms": str(2**62)},
         "rounded": {"cleanup.policy": "delete,compact", "retention.ms": "1500", "retention.bytes": "0"},
     }.items():
-        result(admin.create_topics([NewTopic(topic, 1, config=config)]))
-        assert explicit_configs(admin, topic) == config
+        dev.create_topic(topic, config)
+        assert explicit_configs(dev, topic) == config
     dev.alter_topic("rounded", {"cleanup.policy": "delete"}, AlterConfigOpType.APPEND)
     dev.alter_topic("rounded", {"retention.bytes": None}, AlterConfigOpType.DELETE)
     stream = dev.json("stream set rounded --retention-age 1h --yes")
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
-    until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)
+    until("the changes show", lambda: explicit_configs(dev, "rounded") == changed)
 
 
 def test_records_are_deleted_only_if_the_cleanup_policy_includes_delete(dev):
     admin = AdminClient(dev.config())
-    result(admin.create_topics([NewTopic("changelog", 1, config={"cleanup.policy": "compact"})]))
+    dev.create_topic("changelog", {"cleanup.policy": "compact"})
     (offset,) = dev.produce("changelog", [{"key": b"k", "value": b"v"}])
     with fails_with(KafkaError.POLICY_VIOLATION):
         result(admin.delete_records([TopicPartition("changelog", 0, -1)]))

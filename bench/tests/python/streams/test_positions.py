@@ -46,8 +46,7 @@ def consumed(cluster, stream, flags=""):
     cluster.run(f"stream create {stream} --durable --replication-factor 3 {flags}")
     publish(cluster, stream, 10)
     cluster.run(f"group poll {stream} n --ack --count 10")
-    with cluster.consumer("k", {"enable.auto.commit": False}) as consumer:
-        consumer.commit(offsets=[TopicPartition(stream, 0, 10)], asynchronous=False)
+    cluster.commit_offset("k", stream, 10)
     return stream
 
 

@@ -87,6 +87,19 @@ class Clients:
         defaults = {"group.id": group, "auto.offset.reset": "earliest", **QUICK}
         return contextlib.closing(Consumer(self.config(defaults | (settings or {}))))
 
+    def commit_offset(self, group, topic, offset):
+        """Sets the group's position in partition 0."""
+        with self.consumer(group, {"enable.auto.commit": False}) as consumer:
+            consumer.commit(offsets=[TopicPartition(topic, 0, offset)], asynchronous=False)
+
+    def consume(self, group, topic, count):
+        """The group's next `count` records. It commits the last one."""
+        with self.consumer(group, {"enable.auto.commit": False}) as consumer:
+            consumer.subscribe([topic])
+            messages = take(consumer, count)
+            consumer.commit(messages[-1], asynchronous=False)
+        return messages
+
     def read(self, topic, count, settings=None):
         """The first `count` records of partition 0, read without joining a group."""
         with self.consumer("unused", {"enable.auto.commit": False} | (settings or {})) as consumer:
