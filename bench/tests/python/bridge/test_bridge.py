@@ -243,7 +243,7 @@ def test_an_agent_that_starts_on_a_backlog_repeats_the_writes_that_overtook_othe
             address = f"127.0.0.1:{free_block(1)}"
             with Bridge(eu, us, [["bulk", copy]], listen=address, audit_stream="audit").agent():
                 until("everything is copied", lambda address=address: copied(address) == records, WAIT_S)
-            assert us.json("stream", "stats", copy)["shards"][0]["tail"] == records
+            assert us.shard_stats(copy)["tail"] == records
             us.run("stream", "rm", copy, "--yes")
 
 

@@ -120,8 +120,7 @@ def offloaded(tmp_path):
 @contextlib.contextmanager
 def restarted_without_its_store(region):
     def have(field):
-        stats = (region.run("stream", "stats", stream, "--output=json", check=False) for stream in ["source", "copy"])
-        return all(done.returncode == 0 and field in json.loads(done.stdout)["total"] for done in stats)
+        return all(stats and field in stats["total"] for stats in map(region.stats_if_served, ["source", "copy"]))
 
     region.brokers[0].stop()
     with Directory(region.store).outage():

@@ -25,8 +25,8 @@ def cluster(tmp_path):
 
 
 def start_of(cluster, stream):
-    done = cluster.run("stream", "stats", stream, "--output=json", check=False)
-    return done.returncode == 0 and cluster.json("stream", "stats", stream)["shards"][0]["start"]
+    stats = cluster.stats_if_served(stream)
+    return stats and stats["shards"][0]["start"]
 
 
 def wait_for_retention(cluster, name):

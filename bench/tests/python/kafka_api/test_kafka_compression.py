@@ -70,7 +70,7 @@ class Traffic:
 
 
 def stored_bytes(dev, topic):
-    return dev.json(f"stream stats {topic}")["shards"][0]["bytes"]
+    return dev.shard_stats(topic)["bytes"]
 
 
 @pytest.mark.parametrize(

@@ -29,10 +29,6 @@ def read(cluster, stream, start="--from earliest"):
     return [int(line) for line in cluster.out(f"sub {stream} {start} --until-end").split()]
 
 
-def stats(cluster, stream):
-    return cluster.json("stream stats", stream)["shards"][0]
-
-
 def partial_report(cluster, command):
     """The output of a command that reaches only some of the brokers."""
     done = cluster.run(command, "--output=json", check=False)
@@ -59,7 +55,7 @@ def test_a_trim_is_exact_and_offsets_continue(single, durable):
     single.refused("--yes", f"stream purge {stream}", status=2)
     single.refused("past the end", f"stream trim {stream} --before 101 --yes", status=2)
     single.refused("", f"stream purge {stream} --yes", status=4, env=allowed(single, "publish", "subscribe"))
-    assert stats(single, stream)["records"] == 100
+    assert single.shard_stats(stream)["records"] == 100
 
     single.run(f"stream trim {stream} --before 37 --yes")
     assert read(single, stream) == read(single, stream, "--last 500") == list(range(37, 100))
@@ -69,7 +65,7 @@ def test_a_trim_is_exact_and_offsets_continue(single, durable):
     single.run(f"stream purge {stream} --yes")
     assert read(single, stream) == []
     publish(single, stream, [100])
-    assert stats(single, stream).items() >= {"start": 100, "tail": 101, "records": 1}.items()
+    assert single.shard_stats(stream).items() >= {"start": 100, "tail": 101, "records": 1}.items()
 
 
 def test_a_purge_frees_the_disk_spares_the_producer_and_survives_a_kill(single):
@@ -79,11 +75,11 @@ def test_a_purge_frees_the_disk_spares_the_producer_and_survives_a_kill(single):
     publisher = single.spawn("pub purged")
     publisher.stdin.write(("x" * 999 + "\n") * 8000)
     publisher.stdin.flush()
-    until("the records are stored", lambda: stats(single, stream)["records"] == 8001)
-    assert stats(single, stream)["bytes"] > 8_000_000
+    until("the records are stored", lambda: single.shard_stats(stream)["records"] == 8001)
+    assert single.shard_stats(stream)["bytes"] > 8_000_000
 
     single.run("stream purge purged --yes")
-    until("the segments are gone", lambda: stats(single, stream)["disk_bytes"] < 1 << 20)
+    until("the segments are gone", lambda: single.shard_stats(stream)["disk_bytes"] < 1 << 20)
     until("the group's loss is logged", lambda: "a trim removed records" in single.log.read_text())
     assert "retention removed" not in single.log.read_text()
     single.refused("", "state get purged entity key", status=5)
@@ -179,5 +175,5 @@ def test_a_trim_outlives_its_leader_on_a_replica_that_missed_it(cluster):
         assert read(cluster, stream) == list(range(37, 102))
         # The new leader's start record has left a gap in the offsets.
         assert read(cluster, stream, "--last 5") == list(range(97, 102))
-        shard = stats(cluster, stream)
+        shard = cluster.shard_stats(stream)
         assert shard["records"] == 65 < shard["tail"] - shard["start"]

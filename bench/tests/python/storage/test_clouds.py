@@ -56,7 +56,7 @@ def test_a_file_is_read_back_after_the_whole_cluster_is_lost(tmp_path, store):
         lost.run("cluster", "backup", "--store=archive")
         # Only the tier has the second half.
         lost.run("pub", "lines", stdin=text[len(text) // 2 :])
-        until("it is uploaded", lambda: lost.json("stream", "stats", "lines")["shards"][0].get("upload_lag_bytes") == 0)
+        until("it is uploaded", lambda: lost.shard_stats("lines").get("upload_lag_bytes") == 0)
         denied = lost.run("cluster", "set", f"offload_stores={stores_file(tmp_path, store.denied)}", check=False)
         assert denied.returncode == 1 and "access denied" in denied.stderr, denied.stderr
         shown = denied.stderr + lost.run("cluster", "settings").stdout

@@ -8,8 +8,8 @@ from support.waiting import until
 
 def until_expired(cluster, stream):
     def is_empty():
-        done = cluster.run("stream", "stats", stream, check=False)
-        return done.returncode == 0 and cluster.json("stream", "stats", stream)["shards"][0]["records"] == 0
+        stats = cluster.stats_if_served(stream)
+        return stats and stats["shards"][0]["records"] == 0
 
     until(f"the records of {stream} have expired", is_empty, WAIT_S)
 

@@ -109,7 +109,7 @@ def test_filters_are_exact_through_a_failover_added_shards_compression_and_a_tie
         live.check()
 
     def is_evicted():
-        first = cluster.json("stream", "stats", "history")["shards"][0]
+        first = cluster.shard_stats("history")
         return first["bytes"] < first.get("remote_bytes", 0) - (1 << 20)
 
     until("the oldest records are only in the store", is_evicted, WAIT_S)

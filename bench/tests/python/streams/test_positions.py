@@ -23,10 +23,6 @@ def publish(cluster, stream, count):
     cluster.run(f"pub {stream}", stdin="".join(f"{number}\n" for number in range(count)))
 
 
-def stats(cluster, stream):
-    return cluster.json(f"stream stats {stream}")["shards"][0]
-
-
 def change_leader(cluster, stream):
     """The new leader takes one offset."""
     cluster.until_replicated()
@@ -74,7 +70,7 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
     # The leaders forget everything but what is on disk.
     restart(cluster)
     for stream, flag in limits.items():
-        until(f"{stream} expires", lambda stream=stream: stats(cluster, stream)["start"] >= 10, RECOVERY_S)
+        until(f"{stream} expires", lambda stream=stream: cluster.shard_stats(stream)["start"] >= 10, RECOVERY_S)
         cluster.run(f"stream set {stream} {flag} none")
         change_leader(cluster, stream)
     # Brokers apply the old limits until they next read the catalog, which they must do to hold a newer stream.
@@ -84,7 +80,7 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
     for stream in streams:
         publish(cluster, stream, 5)
     for stream in ["cut", "cut-tier"]:
-        cluster.run(f"stream trim {stream} --before {stats(cluster, stream)['tail'] - 5} --yes")
+        cluster.run(f"stream trim {stream} --before {cluster.shard_stats(stream)['tail'] - 5} --yes")
         change_leader(cluster, stream)
     for stream in streams:
         check_resumes(cluster, stream)
@@ -107,7 +103,7 @@ def test_lag_and_losses_count_records(cluster):
     old.kill()
     publish(cluster, stream, 4)
     old.start()
-    assert stats(cluster, stream)["tail"] > 100_000
+    assert cluster.shard_stats(stream)["tail"] > 100_000
 
     def top():
         load = cluster.plane.operate("GET", "cluster/load")

@@ -29,10 +29,7 @@ def move(cluster, name, node, shard=0):
 
 
 def until_removed(cluster, name):
-    def is_removed():
-        return cluster.json("stream", "stats", name)["shards"][0]["bytes"] < 3 << 20
-
-    until("local retention has removed records", is_removed, WAIT_S)
+    until("local retention has removed records", lambda: cluster.shard_stats(name)["bytes"] < 3 << 20, WAIT_S)
 
 
 def create(cluster, name, replicas, *flags):

@@ -72,11 +72,19 @@ class Deployment(contextlib.AbstractContextManager, Clients):
     def records(self, stream, *flags):
         return self.replay(stream, *flags).splitlines()
 
+    def shard_stats(self, stream):
+        """The statistics of the stream's first shard."""
+        return self.json("stream", "stats", stream)["shards"][0]
+
+    def stats_if_served(self, stream):
+        """The result of `stream stats`, or `None` while a shard has no leader."""
+        done = self.run("stream", "stats", stream, "--output=json", check=False)
+        return json.loads(done.stdout) if done.returncode == 0 else None
+
     def until_uploaded(self, stream):
         def is_uploaded():
-            done = self.run("stream", "stats", stream, "--output=json", check=False)
-            total = done.returncode == 0 and json.loads(done.stdout)["total"]
-            return total and total.get("remote_bytes") and total.get("upload_lag_bytes") == 0
+            stats = self.stats_if_served(stream)
+            return stats and stats["total"].get("remote_bytes") and stats["total"].get("upload_lag_bytes") == 0
 
         until(f"{stream} is uploaded", is_uploaded, WAIT_S)
 

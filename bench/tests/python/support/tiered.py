@@ -60,8 +60,8 @@ class Stream:
 
     def stats(self):
         """`None` while a shard has no leader."""
-        done = self.broker.run(f"stream stats {self.name} -o json", check=False)
-        return json.loads(done.stdout)["shards"] if done.returncode == 0 else None
+        stats = self.broker.stats_if_served(self.name)
+        return stats and stats["shards"]
 
     def read(self, flags="--from earliest"):
         """The offsets and payloads of each shard."""
