@@ -16,7 +16,7 @@ from support.kafka_clients import take, values
 from support.monitoring import FILES, prometheus_program
 from support.object_stores import Directory
 from support.ports import free_block
-from support.processes import LONG
+from support.processes import LONG, scrape
 from support.waiting import suspend, until
 
 
@@ -65,7 +65,7 @@ def test_listed_records_cross_with_their_metadata_on_the_least_permissions(eu, u
         until("the group follows", lambda: "readers" in us.out("group", "ls", "copy"), WAIT_S)
         until("the agent is ready", lambda: ": copying" in bridge.log.read_text(), WAIT_S)
         assert urllib.request.urlopen(f"http://{address}/ready").status == 200
-        metrics = urllib.request.urlopen(f"http://{address}/metrics").read().decode()
+        metrics = scrape(f"http://{address}")
     assert "warning" not in bridge.log.read_text()
     assert re.search(r'felix_bridge_records_total{source=\S+,destination="default/copy"} 4', metrics)
     subprocess.run([prometheus_program("promtool"), "check", "rules", FILES / "bridge-alerts.yml"], check=True)

@@ -11,14 +11,13 @@ import subprocess
 import tarfile
 import tempfile
 import time
-import urllib.request
 from collections.abc import Iterator
 from unittest import mock
 
 from support.dev import Dev
 from support.doctors import build_shim
 from support.health_watch import RISKS
-from support.processes import end, http, program
+from support.processes import end, http, program, scrape
 
 COMPAT = pathlib.Path(__file__).parent
 PREVIEW = COMPAT / "9739acd"
@@ -94,8 +93,7 @@ def play(dev, script):
 
 def metrics(url):
     """The type of each metric family and the label names of each sample."""
-    with urllib.request.urlopen(url.rstrip("/") + "/metrics", timeout=20) as response:
-        text = response.read().decode()
+    text = scrape(url)
     found = {f"type of {name}": kind for name, kind in re.findall(r"^# TYPE (\w+) (\w+)", text, re.M)}
     samples = re.findall(r"^(\w+)\{(.*)\}", text, re.M)
     return found | {name: dict.fromkeys(re.findall(r'(\w+)="', labels), True) for name, labels in samples}

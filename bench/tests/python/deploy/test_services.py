@@ -2,14 +2,13 @@
 
 import re
 import subprocess
-import urllib.request
 
 import pytest
 
 from deploy.test_machines import HEALTHY, JOIN, SETUP, until_three_vote
 from support.cluster import Cluster
 from support.fleet import NOBODY, Fleet
-from support.processes import program, start
+from support.processes import program, scrape, start
 from support.waiting import until
 
 DAY = 86_400
@@ -60,8 +59,7 @@ def test_metrics_follow_a_store_and_its_backups_and_a_fixed_store_is_checked_afr
         plane, store = cluster.plane, tmp_path / "store"
 
         def metrics():
-            with urllib.request.urlopen(plane.ready["metrics_url"] + "/metrics", timeout=20) as response:
-                found = re.findall(r'^felix_(\w+){store="backup"} (\d+)$', response.read().decode(), re.M)
+            found = re.findall(r'^felix_(\w+){store="backup"} (\d+)$', scrape(plane.ready["metrics_url"]), re.M)
             return {name: int(value) for name, value in found}
 
         assert metrics() == {}, "a cluster without a store for backups is expected to take none"

@@ -14,7 +14,6 @@ import pathlib
 import random
 import re
 import subprocess
-import urllib.request
 import zlib
 
 import pytest
@@ -24,7 +23,7 @@ from support.doctors import shim  # noqa: F401
 from support.gateways import Gateway
 from support.needs import find_tool
 from support.ports import free_block
-from support.processes import Server, program, start
+from support.processes import Server, program, series, start
 from support.waiting import until
 
 LIMIT = 512 << 20
@@ -126,8 +125,7 @@ class Limited(Cluster):
         return digest(payloads())
 
     def metric(self, name):
-        with urllib.request.urlopen(f"{self.node.ready['metrics_url']}/metrics", timeout=60) as response:
-            return sum(map(float, re.findall(rf"^felix_{name}\S* (\S+)$", response.read().decode(), re.M)))
+        return sum(series(self.node.ready["metrics_url"], f"felix_{name}"))
 
     def peak_bytes(self):
         status = pathlib.Path(f"/proc/{self.node.process.pid}/status").read_text()

@@ -2,11 +2,11 @@
 
 import json
 import socket
-import urllib.request
 
 from support.bridged import SMALL, Bridge, in_region
 from support.cluster import Cluster
 from support.collector import Collector, traceparent
+from support.processes import series
 from support.waiting import until
 
 
@@ -28,10 +28,7 @@ def test_a_request_of_a_broker_is_one_trace_across_both_servers(tmp_path):
 
 
 def dropped(broker, reason):
-    with urllib.request.urlopen(broker.ready["metrics_url"].rstrip("/") + "/metrics") as response:
-        lines = response.read().decode().splitlines()
-    prefix = f'felix_trace_spans_dropped_total{{reason="{reason}"}}'
-    return next(int(line.split()[-1]) for line in lines if line.startswith(prefix))
+    return series(broker.ready["metrics_url"], f'felix_trace_spans_dropped_total{{reason="{reason}"}}')[0]
 
 
 def sampled(traces):

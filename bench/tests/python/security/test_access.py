@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import re
 import struct
-import urllib.request
 
 import felix
 import pytest
@@ -13,7 +12,7 @@ from confluent_kafka import Consumer, TopicPartition
 from support.certificates import write_authority_and_leaf
 from support.cluster import Cluster, granting
 from support.kafka_frames import call, dial, frame, log_in
-from support.processes import stream_definition
+from support.processes import scrape, stream_definition
 from support.secured import subscribed
 from support.waiting import DEADLINE_S, Job, until
 
@@ -239,8 +238,7 @@ def test_only_an_operator_reaches_the_backups_of_a_deleted_tenant(d):
 
 def test_an_unusable_replacement_certificate_shows_in_the_metrics(tmp_path):
     def gauges(server):
-        with urllib.request.urlopen(server.ready["metrics_url"].rstrip("/") + "/metrics", timeout=DEADLINE_S) as page:
-            return re.findall("^felix_certificate_unusable (.*)$", page.read().decode(), re.M)
+        return re.findall("^felix_certificate_unusable (.*)$", scrape(server.ready["metrics_url"]), re.M)
 
     files = tmp_path / "tls"
     files.mkdir()

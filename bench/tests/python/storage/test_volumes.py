@@ -4,12 +4,12 @@ import itertools
 import os
 import re
 import subprocess
-import urllib.request
 
 import pytest
 
 from support.cluster import WAIT_S, Cluster
 from support.drives import KEYED, VOLUMES, Drives
+from support.processes import scrape
 from support.waiting import until
 
 
@@ -82,8 +82,8 @@ def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
             assert [volume["state"] for volume in cluster.json("node", "info", "broker-2")["volumes"]] == ["full", "ok"]
             assert "broker-2-a  full" in cluster.run("node", "info", "broker-2").stdout
             assert re.search(r"broker-2:\S+-a +full", cluster.run("top", "--once").stdout)
-            with urllib.request.urlopen(cluster.nodes["broker-2"].ready["metrics_url"] + "/metrics") as page:
-                assert f'felix_volume_writable{{volume="{cluster.files}/broker-2-a"}} 0\n' in page.read().decode()
+            metrics = scrape(cluster.nodes["broker-2"].ready["metrics_url"])
+            assert f'felix_volume_writable{{volume="{cluster.files}/broker-2-a"}} 0\n' in metrics
         assert "no node `broker-9`" in cluster.run("volume", "ls", "--node=broker-9", check=False).stderr
 
 

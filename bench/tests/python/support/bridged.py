@@ -4,14 +4,12 @@ import contextlib
 import itertools
 import json
 import pathlib
-import re
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
 from support.cluster import Cluster
-from support.processes import end, program, start
+from support.processes import end, program, series, start
 from support.waiting import until
 
 SMALL = ["--segment-bytes=1MiB"]
@@ -91,8 +89,7 @@ class Bridge:
 def copied(address: str) -> float:
     """The records that the agent whose metrics are at `address` has copied."""
     with contextlib.suppress(OSError):
-        metrics = urllib.request.urlopen(f"http://{address}/metrics").read().decode()
-        return float(re.findall(r"felix_bridge_records_total\S+ (\S+)", metrics)[0])
+        return series(f"http://{address}", "felix_bridge_records_total{")[0]
     return 0
 
 

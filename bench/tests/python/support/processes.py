@@ -80,11 +80,15 @@ def http(method, url, body=None, headers=None, tls=None):
     return status, json.loads(text) if text else None
 
 
+def scrape(url):
+    """The text of the metrics at a server's `metrics_url`."""
+    with urllib.request.urlopen(url.rstrip("/") + "/metrics", timeout=60) as response:
+        return response.read().decode()
+
+
 def series(url, prefix):
     """The values of the metrics at a server's `metrics_url` whose lines start with `prefix`."""
-    with urllib.request.urlopen(url.rstrip("/") + "/metrics", timeout=60) as response:
-        lines = response.read().decode().splitlines()
-    return [float(line.rpartition(" ")[2]) for line in lines if line.startswith(prefix)]
+    return [float(line.rpartition(" ")[2]) for line in scrape(url).splitlines() if line.startswith(prefix)]
 
 
 def stream_definition(name, shards=1, durable=False, retention_bytes=None):
