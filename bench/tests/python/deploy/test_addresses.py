@@ -44,12 +44,9 @@ def test_a_discovered_address_follows_its_machine_and_a_stale_one_is_reported_an
         def leads():
             return "wide" in fleet.run(1, "felix shard ls --leader broker-4")
 
-        def codes():
-            return [finding["code"] for finding in fleet.json(1, "felix cluster health")["findings"]]
-
         def check_move(address):
             until("it registers", lambda: addresses(fleet, "broker-4") == (f"{address}:5000", f"{address}:5001"), 120)
-            until("it leads again", lambda: codes() == [] and leads(), 120)
+            until("it leads again", lambda: fleet.codes() == [] and leads(), 120)
             assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"
 
         fleet.run(4, "systemctl stop felix-broker")
@@ -68,7 +65,7 @@ def test_a_discovered_address_follows_its_machine_and_a_stale_one_is_reported_an
         stale = "client_advertise_addr 10.0.0.4:5000 is not an address of this machine, which has 10.0.0.14"
         assert doctor() == ("warning", stale)
         fleet.run(4, "systemctl restart felix-broker")
-        until("it is reported", lambda: codes() == ["client_address_unreachable"] and not leads(), 90)
+        until("it is reported", lambda: fleet.codes() == ["client_address_unreachable"] and not leads(), 90)
         assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "80\n"
 
 

@@ -20,9 +20,6 @@ def test_a_late_drive_is_awaited_and_an_absent_one_costs_only_its_volume():
         fleet.run(1, "felix stream create wide --durable --shards 6; seq 60 | felix pub wide --key-column 1")
         fleet.run(1, HEALTHY)
 
-        def codes():
-            return [finding["code"] for finding in fleet.json(1, "felix cluster health")["findings"]]
-
         fleet.run(3, UNMOUNT)
         assert "no drive is mounted" in fleet.attempt(3, "felix-broker doctor --config /etc/felix/broker.toml").stdout
         starting = fleet.spawn(3, "systemctl start felix-broker")
@@ -35,12 +32,12 @@ def test_a_late_drive_is_awaited_and_an_absent_one_costs_only_its_volume():
         fleet.run(3, f"{UNMOUNT}; chmod 777 /var/lib/b; echo 'storage_wait_seconds = 0' >> /etc/felix/broker.toml")
         for _ in range(2):
             fleet.run(3, "systemctl restart felix-broker")
-            until("only the drive is reported", lambda: codes() == ["disk_absent"], 90)
+            until("only the drive is reported", lambda: fleet.codes() == ["disk_absent"], 90)
             assert fleet.run(3, "ls -A /var/lib/b") == ""
 
         # A blank replacement belongs to root.
         fleet.run(3, "mount -t tmpfs -o size=512m,mode=755 drive /var/lib/b; systemctl restart felix-broker")
-        until("it is still reported", lambda: codes() == ["disk_absent"], 90)
+        until("it is still reported", lambda: fleet.codes() == ["disk_absent"], 90)
         fleet.run(3, f"install -d -o nobody /var/lib/b/log; systemctl restart felix-broker; {HEALTHY}")
         assert fleet.run(1, "felix sub wide --from earliest --until-end | wc -l") == "60\n"
 
@@ -48,5 +45,5 @@ def test_a_late_drive_is_awaited_and_an_absent_one_costs_only_its_volume():
         fleet.run(1, "felix stream create solo --durable --replication-factor 1 --shards 6")
         fleet.run(1, "seq 60 | felix pub solo --key-column 1")
         fleet.run(3, f"{UNMOUNT}; systemctl start felix-broker")
-        until("the lost shard is reported", lambda: "log_missing" in codes(), 90)
-        assert "log_damaged" not in codes()
+        until("the lost shard is reported", lambda: "log_missing" in fleet.codes(), 90)
+        assert "log_damaged" not in fleet.codes()

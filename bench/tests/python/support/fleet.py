@@ -142,5 +142,9 @@ class Fleet(contextlib.ExitStack):
     def json(self, number: int, command: str) -> Any:
         return json.loads(self.attempt(number, f"{command} -o json").stdout)
 
+    def codes(self) -> list[str]:
+        """The codes of health's findings."""
+        return [finding["code"] for finding in self.json(1, "felix cluster health")["findings"]]
+
     def logs(self) -> str:
         return "\n".join(f"== {log}\n{log.read_text()[-1500:]}" for log in sorted(self.dir.glob("10.0.0.?/root/*.log")))
