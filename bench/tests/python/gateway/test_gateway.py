@@ -14,7 +14,6 @@ import sys
 import time
 
 import pytest
-from measure.polls import POLL, Poller
 
 from support.certificates import write_authority_and_leaf
 from support.cluster import Cluster, granting
@@ -303,15 +302,22 @@ def test_dead_letters_are_paged_across_shards(cluster, one):
 
 
 def test_empty_shards_add_few_requests_to_a_poll_and_do_not_starve(cluster, one):
-    shards = 8
-    with contextlib.closing(Poller(cluster, cluster.brokers[0], one, shards)) as poller:
-        poller.empty()
-        assert poller.measure(Poller.backlog, 40).requests <= 1.5
-    stream = f"streams/{poller.stream}"
+    def poll():
+        return payloads(one.ok(f"POST {stream}/groups/g/poll?visibility_ms=3600000"))
+
+    shards, polls = 8, 40
+    stream = f"streams/{new_stream(cluster, '--durable', f'--shards={shards}')}"
+    assert poll() == []
+    # These jobs are all on shard 0, which the first poll has yet to find.
+    one.ok(f"POST {stream}/records", {"records": [{"payload": "job"}] * (polls + 1)})
+    assert poll()
+    before = cluster.metric("felix_requests_total")
+    assert all(poll() for _ in range(polls))
+    assert (cluster.metric("felix_requests_total") - before) / polls <= 1.5
     one.ok(f"POST {stream}/records", {"records": [{"payload": "busy"}] * 100})
     (rare,) = one.ok(f"POST {stream}/records?key=a", b"rare")["results"]
     assert rare["shard"] != 0
-    assert any(payloads(one.ok(f"POST {stream}/{POLL}")) == ["rare"] for _ in range(4 * shards))
+    assert any(poll() == ["rare"] for _ in range(4 * shards))
 
 
 def test_a_forwarded_job_has_an_id_for_each_effect_and_loses_its_delay(cluster, one):
