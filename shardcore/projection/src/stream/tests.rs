@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use felix_wire::Features;
 use felix_wire::client::{Entry, EventBatch, Records, RecordsBuilder};
 use felix_wire::compression::{Codec, Compressed};
@@ -45,19 +45,30 @@ fn slot(base: u64, count: u32, len: usize) -> Slot {
     Slot::new(Offset(base), 0, Records::from_payloads((0..u64::from(count)).map(payload)))
 }
 
+/// A page that ends with its only batch.
+fn page_of(slot: Slot) -> Page {
+    Page { next: slot.end(), slots: vec![slot], ..Page::default() }
+}
+
 fn frames_of(slot: &Slot, from: u64, limits: FrameLimits) -> Vec<Arc<Frame>> {
     let mut frames = Vec::new();
     cut(slot, Offset(from), limits, |frame| frames.push(frame));
     frames
 }
 
-/// The offsets in an event stream's bytes, each checked against its payload.
-fn read_events(bytes: &[u8]) -> Vec<u64> {
+/// The batches in an event stream's bytes.
+fn read_batches(bytes: &[u8]) -> Vec<EventBatch> {
     let mut reader = FrameReader::new(16 << 20);
     reader.push(Bytes::copy_from_slice(bytes));
+    std::iter::from_fn(|| reader.next().unwrap())
+        .map(|frame| EventBatch::decode(frame.flags, &frame.payload).unwrap())
+        .collect()
+}
+
+/// The offsets in an event stream's bytes, each checked against its payload.
+fn read_events(bytes: &[u8]) -> Vec<u64> {
     let mut seen = Vec::new();
-    while let Some(frame) = reader.next().unwrap() {
-        let batch = EventBatch::decode(frame.flags, &frame.payload).unwrap();
+    for batch in read_batches(bytes) {
         for event in batch.iter() {
             let named = u64::from_be_bytes(event.payload[..8].try_into().unwrap());
             assert_eq!(event.offset, Some(Offset(named)), "an event has the offset of its record");
@@ -108,11 +119,7 @@ fn a_frame_without_offsets_is_the_plain_form() {
     let frame = &frames_of(&slot(3, 2, 10), 3, LIVE)[0];
     for offsets in [true, false] {
         let (head, body) = frame.chunks(View::Values, offsets);
-        let bytes = BytesMut::from(&[head, body].concat()[..]);
-        let mut reader = FrameReader::new(1 << 20);
-        reader.push(bytes.freeze());
-        let read = reader.next().unwrap().unwrap();
-        let batch = EventBatch::decode(read.flags, &read.payload).unwrap();
+        let batch = &read_batches(&[head, body].concat())[0];
         assert_eq!((batch.base_offset, batch.count()), (offsets.then_some(Offset(3)), 2));
     }
 }
@@ -123,7 +130,7 @@ fn a_feed_pulls_once_and_ignores_an_unrequested_page() {
     assert_eq!(feed.wants_pull(|_| false), None, "it does not know where to begin");
     feed.confirmed(Offset(5));
     feed.confirmed(Offset(9));
-    let page = Page { slots: vec![slot(3, 4, 8)], next: Offset(7), ..Page::default() };
+    let page = page_of(slot(3, 4, 8));
     let mut seen = Vec::new();
     feed.take_page(&page, LIVE, |frame| seen.push(frame.base.0));
     assert_eq!((seen.len(), feed.end()), (0, Offset(5)));
@@ -242,8 +249,7 @@ impl TestShard {
     fn check(&self) -> Result<Vec<u64>, TestCaseError> {
         let budget = self.limits.bytes_max + self.overdraft + 400;
         prop_assert!(self.sub.held_bytes() <= budget, "{} of {budget}", self.sub.held_bytes());
-        let whole = self.out.len();
-        let seen = read_events(&self.out[..whole]);
+        let seen = read_events(&self.out);
         prop_assert!(seen.windows(2).all(|w| w[0] < w[1]), "{seen:?}");
         prop_assert!(seen.first().is_none_or(|first| *first >= self.start));
         Ok(seen)
@@ -272,15 +278,11 @@ proptest! {
                 3 => shard.request_page(),
                 4 => shard.page(),
                 5 => shard.evict(),
-                _ => {
-                    let bytes = drain(&mut shard.sub, amount as usize);
-                    shard.out.extend_from_slice(&bytes);
-                }
+                _ => shard.out.extend(drain(&mut shard.sub, amount as usize)),
             }
         }
         for _ in 0..100 {
-            let bytes = drain(&mut shard.sub, usize::MAX);
-            shard.out.extend_from_slice(&bytes);
+            shard.out.extend(drain(&mut shard.sub, usize::MAX));
             shard.feed();
             shard.request_page();
             shard.page();
@@ -401,18 +403,10 @@ fn a_durable_subscription_that_does_not_keep_up_reads_the_log_and_loses_nothing(
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1]);
     assert_eq!(requested_from(&mut sub), Some(Offset(2)));
     assert_eq!(requested_from(&mut sub), None, "one page at a time");
-    assert!(!sub.take_page(
-        &Page { slots: vec![slot(2, 4, 8)], next: Offset(6), ..Page::default() },
-        Offset(10),
-        PAGE
-    ));
+    assert!(!sub.take_page(&page_of(slot(2, 4, 8)), Offset(10), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [2, 3, 4, 5]);
     assert_eq!(requested_from(&mut sub), Some(Offset(6)));
-    assert!(sub.take_page(
-        &Page { slots: vec![slot(6, 4, 8)], next: Offset(10), ..Page::default() },
-        Offset(10),
-        PAGE
-    ));
+    assert!(sub.take_page(&page_of(slot(6, 4, 8)), Offset(10), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [6, 7, 8, 9]);
     assert!(offer(&mut sub, 10), "it is live again");
     assert_eq!((sub.dropped(), read_events(&drain(&mut sub, usize::MAX))), (0, vec![10]));
@@ -423,10 +417,10 @@ fn the_next_page_is_requested_while_the_previous_one_is_sent() {
     let mut sub = logged(0, 100);
     let (from, bytes_max) = sub.wants_page().unwrap();
     assert_eq!(from, Offset(0));
-    let small = Page { slots: vec![slot(0, 1, bytes_max / 2)], next: Offset(1), ..Page::default() };
+    let small = page_of(slot(0, 1, bytes_max / 2));
     assert!(!sub.take_page(&small, Offset(100), PAGE));
     assert_eq!(requested_from(&mut sub), Some(Offset(1)), "less than a page is queued");
-    let large = Page { slots: vec![slot(1, 1, bytes_max)], next: Offset(2), ..Page::default() };
+    let large = page_of(slot(1, 1, bytes_max));
     assert!(!sub.take_page(&large, Offset(100), PAGE));
     assert_eq!(requested_from(&mut sub), None, "more than a page is queued");
     drain(&mut sub, usize::MAX);
@@ -438,11 +432,7 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
     let mut sub = logged(0, 0);
     assert!(offer(&mut sub, 5), "it has to be looked at");
     assert_eq!(requested_from(&mut sub), Some(Offset(0)));
-    assert!(sub.take_page(
-        &Page { slots: vec![slot(0, 6, 8)], next: Offset(6), ..Page::default() },
-        Offset(6),
-        PAGE
-    ));
+    assert!(sub.take_page(&page_of(slot(0, 6, 8)), Offset(6), PAGE));
     assert_eq!(read_events(&drain(&mut sub, usize::MAX)), [0, 1, 2, 3, 4, 5]);
     assert_eq!(sub.dropped(), 0);
 }
@@ -451,28 +441,21 @@ fn a_durable_subscription_reads_in_the_log_what_its_feed_did_not_see() {
 fn offsets_without_records_are_reported_as_skipped_not_lost() {
     let mut sub = logged(0, 9);
     assert_eq!(requested_from(&mut sub), Some(Offset(0)));
-    let page = Page { slots: vec![slot(0, 1, 8)], next: Offset(9), ..Page::default() };
+    let page = Page { next: Offset(9), ..page_of(slot(0, 1, 8)) };
     assert!(sub.take_page(&page, Offset(9), PAGE));
     assert!(offer(&mut sub, 9));
     assert_eq!(sub.dropped(), 0);
-    let events = drain(&mut sub, usize::MAX);
-    let mut reader = FrameReader::new(1 << 20);
-    reader.push(Bytes::from(events));
-    let skips: Vec<u64> = std::iter::from_fn(|| reader.next().ok().flatten())
-        .map(|frame| EventBatch::decode(frame.flags, &frame.payload).expect("an event frame").skipped_before)
-        .collect();
-    assert_eq!(skips, [0, 8]);
+    let batches = read_batches(&drain(&mut sub, usize::MAX));
+    assert_eq!(Vec::from_iter(batches.iter().map(|batch| batch.skipped_before)), [0, 8]);
 }
 
 #[test]
 fn a_change_of_publisher_starts_a_frame_and_only_the_first_reports_the_gap() {
-    let by = |name| felix_wire::client::Entry { publisher: name, ..Default::default() };
-    let records = felix_wire::client::Records::from_entries([by(Some(&b"a"[..])), by(Some(b"a")), by(None)]);
+    let by = |name| Entry { publisher: name, ..Default::default() };
+    let records = Records::from_entries([by(Some(&b"a"[..])), by(Some(b"a")), by(None)]);
     let frame = frames_of(&Slot { records, ..slot(10, 1, 1) }, 10, LIVE)[0].behind_gap(4);
-    let mut reader = FrameReader::new(1 << 20);
-    reader.push(frame.chunks(View::Publishers, true).0);
-    let shapes: Vec<_> = std::iter::from_fn(|| reader.next().unwrap())
-        .map(|read| EventBatch::decode(read.flags, &read.payload).unwrap())
+    let shapes: Vec<_> = read_batches(&frame.chunks(View::Publishers, true).0)
+        .into_iter()
         .map(|batch| (batch.base_offset, batch.skipped_before, batch.count(), batch.publisher))
         .collect();
     assert_eq!(shapes, [(Some(Offset(10)), 4, 2, Some("a".into())), (Some(Offset(12)), 0, 1, None)]);
@@ -574,7 +557,7 @@ fn noisy_page(from: Offset, form: u8) -> Page {
     let (annotated, next) = (form >= 2, Offset(base + 100));
     let records = if annotated { run.finish_annotated() } else { run.finish() };
     if form.is_multiple_of(2) {
-        return Page { slots: vec![Slot::new(Offset(base), 0, records)], next, ..Page::default() };
+        return page_of(Slot::new(Offset(base), 0, records));
     }
     let body = Compressed::new(Codec::Lz4, records.bytes()).unwrap();
     Page {
@@ -615,7 +598,7 @@ fn a_frame_that_the_log_no_longer_has_breaks_a_parked_subscription() {
     let (mut changed, mut removed, mut moved) = (parked(), parked(), parked());
     while !changed.is_broken() {
         assert_eq!(changed.wants_page().unwrap().0, Offset(0));
-        let other = Page { slots: vec![slot(0, 100, 1_000)], next: Offset(100), ..Page::default() };
+        let other = page_of(slot(0, 100, 1_000));
         changed.take_page(&other, Offset(5_000), PAGE);
     }
     removed.wants_page().unwrap();
@@ -628,9 +611,7 @@ fn a_frame_that_the_log_no_longer_has_breaks_a_parked_subscription() {
 
 #[test]
 fn a_stalled_subscriber_of_an_in_memory_stream_sheds_its_newest_frames() {
-    let limits = QueueLimits { frames_max: 5, bytes_max: 1 << 20 };
-    let mut sub =
-        Subscription::new(Offset(0), Offset(0), kind(limits, SlowSubscriber::DropNew), Bytes::new());
+    let mut sub = live(SlowSubscriber::DropNew, 5);
     for offset in 0..6 {
         assert!(!sub.is_behind(Offset(offset)));
         sub.offer(&frames_of(&slot(offset, 1, 1_000), 0, LIVE)[0]);
