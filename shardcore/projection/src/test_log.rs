@@ -11,6 +11,13 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use crate::record::RecordFault;
 use crate::snapshot::{Keyed, Restoring, Walk};
 
+/// The bytes that `encode` writes to an empty buffer.
+pub fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    bytes
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct TestLog {
     pub batches: Vec<Batch>,

@@ -8,7 +8,7 @@ use super::interest::Interest;
 use super::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use super::*;
 use crate::record::RecordFault;
-use crate::test_log::{TestLog, TestSnapshot};
+use crate::test_log::{TestLog, TestSnapshot, encoded};
 
 mod bulk;
 mod model;
@@ -30,8 +30,7 @@ impl Logged {
     }
 
     fn claim(&mut self, draft: Draft) -> Offset {
-        let mut payload = Vec::new();
-        draft.encode(&mut payload);
+        let payload = encoded(|out| draft.encode(out));
         assert_eq!(payload.len(), draft.encoded_len());
         let at = self.log.append(&[payload], self.now_ms);
         self.core.claimed(draft, at);
@@ -40,12 +39,7 @@ impl Logged {
 
     /// Claims drafts in one batch.
     fn claim_all(&mut self, drafts: Vec<Draft>) {
-        let encoded = drafts.iter().map(|draft| {
-            let mut payload = Vec::new();
-            draft.encode(&mut payload);
-            payload
-        });
-        let payloads: Vec<Vec<u8>> = encoded.collect();
+        let payloads: Vec<_> = drafts.iter().map(|draft| encoded(|out| draft.encode(out))).collect();
         if !payloads.is_empty() {
             let base = self.log.append(&payloads, self.now_ms);
             let drafts = drafts.into_iter().zip(base.0..);
@@ -142,6 +136,13 @@ impl Logged {
             }
         }
     }
+}
+
+/// Puts a value without a TTL into an in-memory cache.
+fn put_in_memory(core: &mut CacheCore, key: &[u8], value: &Bytes) -> Offset {
+    let put = core.put(key, value.clone(), Expiry::NEVER, Condition::Always, 0);
+    let Ok(Put::Append(draft)) = put else { panic!("{put:?}") };
+    core.apply(draft, 0)
 }
 
 fn text(events: &[Next]) -> Vec<String> {
@@ -321,12 +322,7 @@ fn a_cache_in_memory_keeps_its_bound_and_lets_go_what_is_not_read() {
     let mut core = CacheCore::new(Keeping::Memory { bytes_max: 100_000 }, Offset(0));
     let value = Bytes::from(vec![7; 400]);
     for number in 0..1_000_u64 {
-        let Ok(Put::Append(draft)) =
-            core.put(number.to_le_bytes(), value.clone(), Expiry::NEVER, Condition::Always, 0)
-        else {
-            panic!("it fits");
-        };
-        assert_eq!(core.apply(draft, 0), Offset(number));
+        assert_eq!(put_in_memory(&mut core, &number.to_le_bytes(), &value), Offset(number));
         assert!(core.memory_bytes() <= 100_000);
         assert!(matches!(core.get(&number.to_le_bytes(), 0), Found::Here { .. }), "the newest stays");
         assert!(number < 1 || matches!(core.get(&1_u64.to_le_bytes(), 0), Found::Here { .. }), "it is read");
@@ -516,9 +512,7 @@ fn a_write_claimed_while_its_key_is_compacted_wins() {
     let (batches, end) = cache.log.page(Offset(0), 3).unwrap();
     let copies = cache.core.compact_page(&batches, end, 1_000).unwrap();
     assert_eq!(copies.len(), 1, "only what no claim ends");
-    copies.into_iter().for_each(|copy| {
-        cache.claim(copy);
-    });
+    cache.claim(copies.into_iter().next().unwrap());
     cache.core.copies_claimed(100);
     assert_eq!(cache.core.compact(shape, 0), CompactStep::WaitDurable(Offset(6)));
     cache.settle();
@@ -560,11 +554,7 @@ fn a_lagging_watch_on_an_in_memory_cache_gets_a_lag_notice() {
     let mut core = CacheCore::new(Keeping::Memory { bytes_max: 64 << 20 }, Offset(0));
     let id = core.watch(Interest::Prefix(Box::default()), WatchFrom::Now, LIMITS).unwrap();
     let value = Bytes::from(vec![0; 10_000]);
-    let put = |core: &mut CacheCore, number: u64| {
-        let put = core.put(number.to_be_bytes(), value.clone(), Expiry::NEVER, Condition::Always, 0);
-        let Ok(Put::Append(draft)) = put else { panic!("{put:?}") };
-        core.apply(draft, 0)
-    };
+    let put = |core: &mut CacheCore, number: u64| put_in_memory(core, &number.to_be_bytes(), &value);
     put(&mut core, 0);
     put(&mut core, 1);
     assert!(matches!(core.next_event(id), Next::Event(_)));
@@ -598,8 +588,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         },
     ];
     for record in records {
-        let mut bytes = Vec::new();
-        record.encode(&mut bytes);
+        let bytes = encoded(|out| record.encode(out));
         assert_eq!(bytes.len(), record.encoded_len());
         assert_eq!(CacheRecord::decode(&bytes), Ok(record));
         for cut in 0..bytes.len() {
@@ -626,9 +615,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
             *kind = rng.below(5) as u8;
         }
         if let Ok(record) = CacheRecord::decode(&bytes) {
-            let mut again = Vec::new();
-            record.encode(&mut again);
-            assert_eq!(again, bytes, "one encoding");
+            assert_eq!(encoded(|out| record.encode(out)), bytes, "one encoding");
         }
     }
 }
@@ -636,8 +623,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
 #[test]
 fn a_bad_record_of_a_log_is_named_and_what_was_before_it_counts() {
     let mut log = TestLog::default();
-    let mut good = Vec::new();
-    CacheRecord::Put { key: b"k", value: b"v", expiry: Expiry::NEVER }.encode(&mut good);
+    let good = encoded(|out| CacheRecord::Put { key: b"k", value: b"v", expiry: Expiry::NEVER }.encode(out));
     log.append(&[good, b"\x07".to_vec()], 0);
     let mut core = CacheCore::new(LOGGED, Offset(0));
     let bad = BadRecord { offset: Offset(1), fault: RecordFault::Version(7) };

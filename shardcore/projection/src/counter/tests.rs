@@ -6,7 +6,7 @@ use super::record::{reply_bytes, reply_of};
 use super::*;
 use crate::cache::compact::LogShape;
 use crate::producer::ProducerIds;
-use crate::test_log::TestLog;
+use crate::test_log::{TestLog, encoded};
 
 mod model;
 
@@ -24,8 +24,7 @@ impl Logged {
     }
 
     fn claim(&mut self, draft: Draft) -> Offset {
-        let mut payload = Vec::new();
-        draft.encode(&mut payload);
+        let payload = encoded(|out| draft.encode(out));
         let at = self.log.append_as(BatchKind::Data, &[payload], 5, draft.producer());
         self.core.claimed(draft, at);
         at
@@ -35,12 +34,16 @@ impl Logged {
         self.core.settle(self.log.end);
     }
 
-    fn add(&mut self, key: &[u8], delta: i64) -> Result<i64, AddRefused> {
-        let draft = self.core.add(key, delta)?;
+    /// Claims and settles a draft, and returns its sum.
+    fn write(&mut self, draft: Draft) -> i64 {
         let sum = draft.sum();
         self.claim(draft);
         self.settle();
-        Ok(sum)
+        sum
+    }
+
+    fn add(&mut self, key: &[u8], delta: i64) -> Result<i64, AddRefused> {
+        self.core.add(key, delta).map(|draft| self.write(draft))
     }
 
     /// Returns the sum, and whether the add was applied.
@@ -53,19 +56,13 @@ impl Logged {
         let number = (ProducerId(number.0), Sequence(number.1));
         match self.core.add_idempotent(number, key, delta)? {
             IdempotentAdd::Duplicate { .. } => unreachable!("the add has no id"),
-            IdempotentAdd::Append(draft) => {
-                let sum = draft.sum();
-                self.claim(draft);
-                self.settle();
-                Ok((sum, true))
-            }
+            IdempotentAdd::Append(draft) => Ok((self.write(draft), true)),
             IdempotentAdd::Again { sum, .. } => Ok((sum.expect("its answer is known"), false)),
         }
     }
 
     fn rebuilt(&self) -> Logged {
-        let mut rebuilt =
-            Logged { core: CounterCore::new(Keeping::Logged, Offset(0)), log: self.log.clone() };
+        let mut rebuilt = Logged { log: self.log.clone(), ..Logged::new() };
         self.log.batches.iter().for_each(|batch| rebuilt.core.replay(batch).unwrap());
         rebuilt
     }
@@ -220,17 +217,14 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
 fn an_add_whose_answer_an_older_version_let_go_is_not_counted_again() {
     let mut counters = Logged::new();
     counters.add_idempotent((1, 0), b"k", 5).unwrap();
-    let mut snapshot = Vec::new();
-    counters.core.producers.encode(Offset(1), &mut snapshot);
+    let snapshot = encoded(|out| counters.core.producers.encode(Offset(1), out));
     let mut log = TestLog::default();
     for record in
         [CounterRecord::Checkpoint { key: b"k", sum: 5 }, CounterRecord::Producers { snapshot: &snapshot }]
     {
-        let mut payload = Vec::new();
-        record.encode(&mut payload);
-        log.append(&[payload], 0);
+        log.append(&[encoded(|out| record.encode(out))], 0);
     }
-    let counters = Logged { core: CounterCore::new(Keeping::Logged, Offset(0)), log }.rebuilt();
+    let counters = Logged { log, ..Logged::new() }.rebuilt();
     let again = counters.core.add_idempotent((ProducerId(1), Sequence(0)), b"k", 5);
     assert_eq!(again, Ok(IdempotentAdd::Again { sum: None, after: Offset(1) }));
 }
@@ -261,8 +255,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
     assert_eq!(reply_of(&reply_bytes(Offset(7), -1)), (Offset(7), -1));
     assert_eq!(reply_of(&reply_bytes(Offset(u64::MAX), i64::MIN)), (Offset(u64::MAX), i64::MIN));
     for record in records {
-        let mut bytes = Vec::new();
-        record.encode(&mut bytes);
+        let bytes = encoded(|out| record.encode(out));
         assert_eq!(CounterRecord::decode(&bytes), Ok(record));
         for cut in 0..bytes.len() {
             assert_ne!(CounterRecord::decode(&bytes[..cut]), Ok(record));
@@ -280,9 +273,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
             (*version, *kind, *low, *high) = (1, rng.below(7) as u8, rng.below(20) as u8, 0);
         }
         if let Ok(record) = CounterRecord::decode(&bytes) {
-            let mut again = Vec::new();
-            record.encode(&mut again);
-            assert_eq!(again, bytes, "one encoding");
+            assert_eq!(encoded(|out| record.encode(out)), bytes, "one encoding");
         }
         // Replaying arbitrary bytes succeeds or fails, but never panics.
         let mut log = TestLog::default();
@@ -297,11 +288,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
 #[test]
 fn a_sum_that_contradicts_the_log_is_refused() {
     let mut log = TestLog::default();
-    let add = |delta, sum| {
-        let mut payload = Vec::new();
-        CounterRecord::Add { key: b"k", delta, sum }.encode(&mut payload);
-        payload
-    };
+    let add = |delta, sum| encoded(|out| CounterRecord::Add { key: b"k", delta, sum }.encode(out));
     log.append(&[add(5, 50), add(5, 55), add(5, 61)], 0);
     let mut core = CounterCore::new(Keeping::Logged, Offset(0));
     let bad = core.replay(&log.batches[0]).unwrap_err();

@@ -5,7 +5,7 @@ use felix_wire::client::group::details::Backoff;
 use super::*;
 use crate::cache::compact::LogShape;
 use crate::record::RecordFault;
-use crate::test_log::TestLog;
+use crate::test_log::{TestLog, encoded};
 
 mod bounds;
 mod expiry;
@@ -106,14 +106,7 @@ impl Shard {
     }
 
     fn claim(&mut self, drafts: Vec<Draft>) {
-        let payloads: Vec<Vec<u8>> = drafts
-            .iter()
-            .map(|draft| {
-                let mut payload = Vec::new();
-                draft.encode(&mut payload);
-                payload
-            })
-            .collect();
+        let payloads: Vec<Vec<u8>> = drafts.iter().map(|draft| encoded(|out| draft.encode(out))).collect();
         if !payloads.is_empty() {
             self.log.append(&payloads, 0);
             self.core.claimed(self.log.end);

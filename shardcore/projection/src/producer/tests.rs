@@ -264,13 +264,8 @@ fn a_batch_of_the_log_is_known_by_its_own_payloads() {
         encoder.finish()
     };
     let (found, base) = IdempotentBatch::from_log(&batch(head)).unwrap();
-    let count = NonZeroU32::new(3).unwrap();
-    let digest = Digest::of(payloads);
-    assert_eq!(
-        found,
-        IdempotentBatch { producer: ProducerId(u64::MAX), sequence: Sequence(9), count, digest },
-        "as the client's own batch"
-    );
+    let expected = IdempotentBatch { digest: Digest::of(payloads), ..sent(u64::MAX, 9, 3) };
+    assert_eq!(found, expected, "as the client's own batch");
     assert_eq!(base, Offset(40));
     let of_run = Digest::of_run(&Records::from_payloads(payloads), None);
     assert_eq!(format!("{:016x}", of_run.0), "3858eac78f5893ad", "packed batches store it");

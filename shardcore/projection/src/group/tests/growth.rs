@@ -40,8 +40,7 @@ fn moving_keys() -> impl Iterator<Item = u32> {
 impl Stream {
     fn new(options: GroupOptions) -> Stream {
         let mut first = Shard::new(0, GroupSettings::default());
-        first.core.configure("g", options, false, first.now, &mut first.out).unwrap();
-        first.append();
+        first.configure(options).unwrap();
         Stream { shards: vec![first], keys: vec![Vec::new()], counts: Vec::new(), in_flight: Vec::new() }
     }
 
@@ -104,6 +103,10 @@ impl Stream {
         shard.core.handle_reply(&inquiry, (!fails).then_some(reply), shard.now, &mut shard.out);
     }
 
+    fn reply_to_all(&mut self, fails: bool) {
+        std::mem::take(&mut self.in_flight).into_iter().for_each(|sent| self.reply(sent, fails));
+    }
+
     /// Polls without a wait. Every question gets its reply, unless `fails`.
     fn poll(&mut self, index: usize, fails: bool) -> Vec<u64> {
         self.step(index, MS);
@@ -114,7 +117,7 @@ impl Stream {
             }
             // A failed question is repeated after a pause.
             assert!(fails || !self.in_flight.is_empty(), "the poll waits for nothing");
-            std::mem::take(&mut self.in_flight).into_iter().for_each(|sent| self.reply(sent, fails));
+            self.reply_to_all(fails);
         }
     }
 
@@ -144,8 +147,9 @@ struct Run {
 }
 
 impl Run {
-    fn delivered(&mut self, index: usize, records: Vec<u64>) {
-        for at in records {
+    /// Lets time pass on a shard, and checks that each delivered record is the first unacked one of its key.
+    fn step(&mut self, index: usize, by: Duration) {
+        for at in self.stream.step(index, by).concat() {
             assert_eq!(self.unacked[&self.stream.keys[index][at as usize]].first(), Some(&(index, at)));
             self.claimed.push((index, at));
         }
@@ -159,8 +163,7 @@ impl Run {
         } else if at % 3 == 0 {
             shard.nack(at, 0, 3_600 * SECOND).unwrap();
         } else if at % 3 == 1 {
-            shard.core.dead_letter("g", Offset(at), "", shard.now, &mut shard.out).unwrap();
-            shard.append();
+            shard.bury(at);
         }
     }
 
@@ -194,7 +197,7 @@ impl Run {
         }
         let by = rng.duration(20 * MS);
         for index in 0..self.stream.shards.len() {
-            self.stream.step(index, by).into_iter().for_each(|records| self.delivered(index, records));
+            self.step(index, by);
         }
     }
 
@@ -204,15 +207,10 @@ impl Run {
         while quiet < 100 {
             quiet = if self.claimed.is_empty() { quiet + 1 } else { 0 };
             std::mem::take(&mut self.claimed).into_iter().for_each(|record| self.settle(record));
-            std::mem::take(&mut self.stream.in_flight)
-                .into_iter()
-                .for_each(|sent| self.stream.reply(sent, false));
+            self.stream.reply_to_all(false);
             for index in 0..self.stream.shards.len() {
                 self.stream.start_poll(index, 100);
-                self.stream
-                    .step(index, 100 * MS)
-                    .into_iter()
-                    .for_each(|records| self.delivered(index, records));
+                self.step(index, 100 * MS);
             }
         }
     }
@@ -337,10 +335,10 @@ fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds()
         let (stall, counts) = (core.stalls(*now).next(), core.counts("g"));
         (stall.map(|(_, stall)| (stall.cause, stall.awaited_shard)), counts.ready, counts.blocked)
     };
-    let reply_to_all = |stream: &mut Stream| {
+    let end_outage = |stream: &mut Stream| {
         for _ in 0..10 {
             stream.step(1, SECOND);
-            std::mem::take(&mut stream.in_flight).into_iter().for_each(|sent| stream.reply(sent, false));
+            stream.reply_to_all(false);
         }
     };
     for knows_settings in [false, true] {
@@ -353,7 +351,7 @@ fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds()
         (0..2).for_each(|_| assert_eq!(stream.poll(1, true), [0_u64; 0]));
         assert_eq!(state(&stream), (Some((StallCause::OlderUnavailable, Some(0))), 0, 1));
         assert_eq!(stream.shards[1].core.details("g").unwrap().awaited_shard, Some(0));
-        reply_to_all(&mut stream);
+        end_outage(&mut stream);
         assert_eq!(state(&stream), (None, 1, 0), "it recovers without a poll");
         assert_eq!(stream.poll(1, false), [0]);
     }

@@ -32,8 +32,7 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         Change::Claims(claims.into()),
         Change::ForgetClaims,
     ];
-    let mut bytes = Vec::new();
-    record::encode("gruppe ö", &changes, &mut bytes);
+    let bytes = encoded(|out| record::encode("gruppe ö", &changes, out));
     assert_eq!(record::decode(&bytes), Ok(("gruppe ö", changes.to_vec())));
     for cut in 0..bytes.len() {
         assert_ne!(record::decode(&bytes[..cut]), Ok(("gruppe ö", changes.to_vec())), "{cut}");
@@ -59,15 +58,11 @@ fn random_records_have_one_encoding_and_replay_into_usable_groups() {
             change[10..].iter_mut().filter(|_| rng.below(3) > 0).for_each(|byte| *byte = 0);
         }
         if let Ok((name, changes)) = record::decode(&bytes) {
-            let mut again = Vec::new();
-            record::encode(name, &changes, &mut again);
-            assert_eq!(again, bytes, "one encoding");
+            assert_eq!(encoded(|out| record::encode(name, &changes, out)), bytes, "one encoding");
         }
         let packed = [&[1, 2], &bytes[2..bytes.len().min(4 + rng.below(16) as usize)]].concat();
         if let Ok((name, changes)) = record::decode(&packed) {
-            let mut again = Vec::new();
-            record::encode_packed(name, &changes, &mut again);
-            assert_eq!(again, packed, "one encoding");
+            assert_eq!(encoded(|out| record::encode_packed(name, &changes, out)), packed, "one encoding");
         }
         // Any log that replays yields usable groups.
         let mut log = TestLog::default();

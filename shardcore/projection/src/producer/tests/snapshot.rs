@@ -70,16 +70,7 @@ fn the_largest_snapshot_is_taken_back() {
 #[test]
 fn the_layout_of_version_1_is_kept() {
     let mut core = ProducerCore::new();
-    let count = NonZeroU32::new(3).unwrap();
-    core.claimed(
-        &IdempotentBatch {
-            producer: ProducerId(0x0102),
-            sequence: Sequence(0),
-            count,
-            digest: Digest(0x0a0b),
-        },
-        Offset(0x10),
-    );
+    core.claimed(&IdempotentBatch { digest: Digest(0x0a0b), ..sent(0x0102, 0, 3) }, Offset(0x10));
     let fields: [&[u8]; 12] = [
         b"FLXP",
         &[1, 0, 0, 0],
