@@ -179,30 +179,19 @@ fn a_full_pinned_shard_bounces_and_calls_for_more_when_the_reader_moved_on() {
         .collect();
     assert_eq!(pages, [(THERE, taken as usize)]);
     assert_eq!(rooms(&out), [HERE]);
-    let behind = QueuePosition { epoch: 0, seq: taken + 1 };
-    assert_eq!(
-        publish_at(&mut shard, HERE, behind, 1),
-        Err(Bounce::Full),
-        "the rest of that run comes back too"
-    );
-    assert!(publish_at(&mut shard, HERE, QueuePosition { epoch: 1, seq: 0 }, 1).is_ok());
+    let behind = publish_at(&mut shard, HERE, QueuePosition { epoch: 0, seq: taken + 1 }, 1);
+    assert_eq!(behind, Err(Bounce::Full), "the rest of that run comes back too");
+    assert!(publish(&mut shard, HERE, 1, 1).is_ok());
     assert!(publish_at(&mut shard, HERE, QueuePosition { epoch: 1, seq: 1 }, 1).is_ok());
 }
 
 #[test]
 fn a_shard_that_opened_in_the_middle_of_a_run_does_not_take_its_rest() {
     let mut shard = shard(LIMITS);
-    let missed = QueuePosition { epoch: 3, seq: 1 };
-    assert_eq!(
-        publish_at(&mut shard, THERE, missed, 1),
-        Err(Bounce::Full),
-        "seq 0 was sent back before it opened"
-    );
-    assert!(
-        publish_at(&mut shard, HERE, QueuePosition { epoch: 3, seq: 0 }, 1).is_ok(),
-        "another sender's run"
-    );
-    assert!(publish_at(&mut shard, THERE, QueuePosition { epoch: 4, seq: 0 }, 1).is_ok());
+    let missed = publish_at(&mut shard, THERE, QueuePosition { epoch: 3, seq: 1 }, 1);
+    assert_eq!(missed, Err(Bounce::Full), "seq 0 was sent back before it opened");
+    assert!(publish(&mut shard, HERE, 3, 1).is_ok(), "another sender's run");
+    assert!(publish(&mut shard, THERE, 4, 1).is_ok());
     let hole = QueuePosition { epoch: 4, seq: 2 };
     assert_eq!(publish_at(&mut shard, THERE, hole, 1), Err(Bounce::Full));
 }

@@ -64,20 +64,28 @@ impl TestLeases {
         }
     }
 
-    fn join(&mut self, member: &str, instance: u64) -> Result<LeasesView, LeaseRefused> {
-        let token = self.send(join(member, instance));
+    /// Sends a request that gets its reply at once.
+    fn call(&mut self, what: LeaseWhat) -> Result<LeasesView, LeaseRefused> {
+        let token = self.send(what);
         self.reply(token)
     }
 
+    fn join_group(&mut self, group: &str) -> Result<LeasesView, LeaseRefused> {
+        let token = self.send_to(group, join("m", 1));
+        self.reply(token)
+    }
+
+    fn join(&mut self, member: &str, instance: u64) -> Result<LeasesView, LeaseRefused> {
+        self.call(join(member, instance))
+    }
+
     fn beat(&mut self, member: &str, view: &LeasesView) -> LeasesView {
-        let token = self.send(beat(member, view.session, Vec::new()));
-        self.reply(token).unwrap()
+        self.call(beat(member, view.session, Vec::new())).unwrap()
     }
 
     fn release(&mut self, member: &str, view: &LeasesView) -> LeasesView {
         let back = view.leases.iter().filter(|lease| lease.give_back).map(named).collect();
-        let token = self.send(beat(member, view.session, back));
-        self.reply(token).unwrap()
+        self.call(beat(member, view.session, back)).unwrap()
     }
 }
 
@@ -96,6 +104,12 @@ fn join(member: &str, instance: u64) -> LeaseWhat {
 fn beat(member: &str, session: MembershipId, released: Vec<ShardLease>) -> LeaseWhat {
     let wait = Duration::ZERO;
     LeaseWhat::Heartbeat(Heartbeat { name: name(member), session, released, seen: None, wait })
+}
+
+/// A heartbeat of member `a` that waits for a change to `view`.
+fn waiting(view: &LeasesView, wait: Duration) -> LeaseWhat {
+    let (session, seen) = (view.session, Some(view.version));
+    LeaseWhat::Heartbeat(Heartbeat { name: name("a"), session, released: vec![], seen, wait })
 }
 
 fn named(lease: &LeaseView) -> ShardLease {
@@ -151,8 +165,7 @@ fn silent_members_and_ignored_recalls_lose_their_shards_after_a_term() {
     assert_eq!(held(&b).0, [2, 3]);
     core.pass(SECOND);
     assert_eq!(held(&core.beat("b", &b)).0, [0, 1, 2, 3]);
-    let token = core.send(beat("a", a.session, vec![]));
-    assert_eq!(core.reply(token), Err(LeaseRefused::UnknownMember));
+    assert_eq!(core.call(beat("a", a.session, vec![])), Err(LeaseRefused::UnknownMember));
     core.pass(TERM);
     assert_eq!((core.leases.counts(), core.leases.bytes()), ((0, 0), 0), "nothing is left of nobody");
 }
@@ -164,13 +177,10 @@ fn a_cancelled_recall_restores_the_term_that_the_member_expects() {
     let b = core.join("b", 1).unwrap();
     let recalled = core.beat("a", &a);
     core.pass(6 * SECOND);
-    let (session, seen) = (a.session, Some(recalled.version));
-    let wait = 3 * SECOND;
-    let heartbeat = Heartbeat { name: name("a"), session, released: vec![], seen, wait };
-    let waiting = core.send(LeaseWhat::Heartbeat(heartbeat));
+    let token = core.send(waiting(&recalled, 3 * SECOND));
     core.pass(SECOND);
     core.send(LeaseWhat::Leave { name: name("b"), session: b.session });
-    let woken = core.reply(waiting).unwrap();
+    let woken = core.reply(token).unwrap();
     assert_eq!(held(&woken), (vec![0, 1], vec![]));
     assert!(woken.leases.iter().all(|lease| lease.left == TERM - SECOND), "counted from the heartbeat");
     // No other member gets the shard before then.
@@ -185,10 +195,6 @@ fn a_cancelled_recall_restores_the_term_that_the_member_expects() {
 fn a_heartbeat_waits_for_a_change_and_gets_one_reply() {
     let mut core = TestLeases::new(2);
     let a = core.join("a", 1).unwrap();
-    let waiting = |view: &LeasesView, wait: Duration| {
-        let (session, seen) = (view.session, Some(view.version));
-        LeaseWhat::Heartbeat(Heartbeat { name: name("a"), session, released: vec![], seen, wait })
-    };
     let first = core.send(waiting(&a, 2 * SECOND));
     core.pass(SECOND);
     assert_eq!(core.replies.len(), 0);
@@ -226,24 +232,20 @@ fn a_newer_instance_takes_the_place_of_a_member_and_joining_twice_is_once() {
     let old = core.join("a", 1).unwrap();
     assert_eq!(core.join("a", 1).unwrap(), old);
     let b = core.join("b", 1).unwrap();
-    let (session, seen) = (old.session, None);
     let back = vec![ShardLease { shard: ShardIndex(2), lease: old.leases[2].lease }];
-    let wait = Duration::ZERO;
-    core.send(LeaseWhat::Heartbeat(Heartbeat { name: name("a"), session, released: back, seen, wait }));
+    core.send(beat("a", old.session, back));
     let new = core.join("a", 2).unwrap();
     assert_eq!((held(&new), new.members), ((vec![0, 1], vec![]), 2));
     for (before, after) in old.leases.iter().zip(&new.leases) {
         assert!(after.lease > before.lease, "what was claimed before is fenced");
     }
-    let token = core.send(beat("a", old.session, vec![]));
-    assert_eq!(core.reply(token), Err(LeaseRefused::MemberReplaced));
+    assert_eq!(core.call(beat("a", old.session, vec![])), Err(LeaseRefused::MemberReplaced));
     core.send(LeaseWhat::Leave { name: name("a"), session: old.session });
     assert_eq!(held(&core.beat("a", &new)).0, [0, 1], "an old one that leaves takes nothing along");
     assert_eq!(held(&core.beat("b", &b)).0, [2]);
     // The same name under another principal is a different member.
     let other = MemberName { name: "a".into(), principal: "q".into() };
-    let token = core.send(LeaseWhat::Join(Join { name: other, instance: 1, term: TERM }));
-    assert_eq!(core.reply(token).unwrap().members, 3);
+    assert_eq!(core.call(LeaseWhat::Join(Join { name: other, instance: 1, term: TERM })).unwrap().members, 3);
 }
 
 #[test]
@@ -251,22 +253,19 @@ fn a_release_that_comes_late_or_twice_ends_no_other_lease_and_one_that_cannot_be
     let mut core = TestLeases::new(2);
     let a = core.join("a", 1).unwrap();
     let first = named(&a.leases[0]);
-    let token = core.send(beat("a", a.session, vec![first]));
-    let again = core.reply(token).unwrap();
+    let again = core.call(beat("a", a.session, vec![first])).unwrap();
     assert_eq!(held(&again).0, [0, 1], "nobody else is there for it");
     assert!(again.leases[0].lease > first.lease);
-    let token = core.send(beat("a", a.session, vec![first]));
-    assert_eq!(core.reply(token).unwrap().leases, again.leases);
+    assert_eq!(core.call(beat("a", a.session, vec![first])).unwrap().leases, again.leases);
     let never = ShardLease { shard: ShardIndex(0), lease: LeaseId(u64::MAX) };
     let nowhere = ShardLease { shard: ShardIndex(2), ..first };
     for (bad, why) in [(never, LeaseRefused::NeverHeld), (nowhere, LeaseRefused::NoSuchShard)] {
-        let token = core.send(beat("a", a.session, vec![named(&again.leases[0]), bad]));
-        assert_eq!(core.reply(token), Err(why));
+        assert_eq!(core.call(beat("a", a.session, vec![named(&again.leases[0]), bad])), Err(why));
     }
     assert_eq!(core.beat("a", &a).leases, again.leases, "nothing of a refused request happened");
     let b = core.join("b", 1).unwrap();
-    let token = core.send(beat("b", b.session, vec![named(&again.leases[0])]));
-    assert_eq!(core.reply(token).unwrap().leases, [], "not somebody else's");
+    let b = core.call(beat("b", b.session, vec![named(&again.leases[0])])).unwrap();
+    assert_eq!(b.leases, [], "not somebody else's");
     assert_eq!(held(&core.beat("a", &a)), (vec![0, 1], vec![1]));
 }
 
@@ -279,16 +278,11 @@ fn groups_members_and_memory_are_bounded_and_bad_requests_are_refused() {
     assert_eq!(core.join("one more", 1), Err(LeaseRefused::TooManyMembers));
     assert!(core.join("m0", 2).is_ok(), "that is no member more");
     for group in 1..ROSTERS_MAX {
-        let token = core.send_to(&format!("g{group}"), join("m", 1));
-        core.reply(token).unwrap();
+        core.join_group(&format!("g{group}")).unwrap();
     }
-    let token = core.send_to("one more", join("m", 1));
-    assert_eq!(core.reply(token), Err(LeaseRefused::TooManyGroups));
+    assert_eq!(core.join_group("one more"), Err(LeaseRefused::TooManyGroups));
     let mut wide = TestLeases::new(16_384);
-    let refused = (0..ROSTERS_MAX).find_map(|group| {
-        let token = wide.send_to(&format!("g{group}"), join("m", 1));
-        wide.reply(token).err()
-    });
+    let refused = (0..ROSTERS_MAX).find_map(|group| wide.join_group(&format!("g{group}")).err());
     assert_eq!(refused, Some(LeaseRefused::TooMuchMemory));
     assert!(wide.leases.bytes() <= BYTES_MAX);
     wide.pass(2 * TERM);
