@@ -31,7 +31,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
+use felix_control::{ClusterStores, StoreOutcome, StoreTask, TierRef, TierReport};
 use felix_datapath::admin_messages::Routes;
 use felix_datapath::host::tier::{FromTier, ShardPage, ToTier};
 use felix_datapath::id::ShardId;
@@ -182,14 +182,6 @@ impl Tier {
 
 fn not_served() -> Error {
     Error::Unavailable("the shard is moving, or not ready".into())
-}
-
-fn key_of(stream: &Stream) -> StreamKey {
-    StreamKey {
-        tenant_id: stream.tenant_id.clone(),
-        namespace: stream.namespace.clone(),
-        stream: stream.stream.clone(),
-    }
 }
 
 /// Paces the attempts of a task, and logs when they start and stop failing.

@@ -22,7 +22,7 @@ use super::archive::Archive;
 use super::compaction::Compactor;
 use super::error::{Error, Result};
 use super::streams::absent_history;
-use super::{Backoff, Tier, key_of, layout};
+use super::{Backoff, Tier, layout};
 
 /// A reader gets a retryable error after this long.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
@@ -324,7 +324,7 @@ impl Offload {
 
     async fn adopt_newest(&self, route: &TierRoute, progress: &Progress, tier: &Tier) -> Result<()> {
         let bucket = tier.bucket(&route.tier.store)?;
-        let dir = layout::shard(&layout::history(&key_of(&route.stream), &route.id)?, self.shard.shard.0);
+        let dir = layout::shard(&layout::history(&route.stream.key(), &route.id)?, self.shard.shard.0);
         // A shard that is being added has no history yet. The stream does not route to it until it has opened one.
         if route.is_ready() && !route.tier.read_only && self.shard.shard.0 >= route.stream.routed_shards() {
             tier.checked_bucket(&route.tier.store).await?;

@@ -20,7 +20,7 @@ use super::archive::{Archive, Destination, Salvaged, gap, missing_manifest};
 use super::bucket::{Bucket, to_document};
 use super::error::{Error, Result};
 use super::uploads::OBJECT_BYTES;
-use super::{Backoff, Tier, key_of, layout};
+use super::{Backoff, Tier, layout};
 
 const SHARDS_AT_ONCE: usize = 4;
 /// A move stops the uploads after a pass over the shards that was this short, or after this many passes.
@@ -73,7 +73,7 @@ impl Setup {
 
     async fn attempt(&self, tier: &Tier) -> Result<()> {
         let TierRoute { stream, tier: target, id } = &*self.route;
-        let (bucket, dir) = (tier.bucket(&target.store)?, layout::history(&key_of(stream), id)?);
+        let (bucket, dir) = (tier.bucket(&target.store)?, layout::history(&stream.key(), id)?);
         if self.route.is_ready() {
             let first = layout::shard(&dir, 0);
             if Archive::open(&bucket, &tier.cache, first.clone()).await?.is_none() {
@@ -131,7 +131,7 @@ impl Setup {
         let (old, new) = (tier.bucket(&from.store)?, tier.checked_bucket(&to.store).await?);
         new.check_writes().await?;
         let (old_dir, new_dir) =
-            (layout::history(&key_of(stream), id)?, layout::history(&key_of(stream), &to.id)?);
+            (layout::history(&stream.key(), id)?, layout::history(&stream.key(), &to.id)?);
         let pass = async |last: bool| {
             self.copied_bytes.set(0);
             let copy = async |shard| {
@@ -234,7 +234,7 @@ impl Setup {
 /// The stream's own directory.
 pub(crate) fn reference(route: &TierRoute) -> TierRef {
     TierRef {
-        key: key_of(&route.stream),
+        key: route.stream.key(),
         incarnation: route.stream.incarnation,
         store: route.tier.store.clone(),
         id: route.id.clone(),

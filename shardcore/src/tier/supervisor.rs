@@ -27,7 +27,7 @@ use super::error::Error;
 use super::offload::Offload;
 use super::stores::Stores;
 use super::streams::{self, Setup, reference};
-use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
+use super::{Backoff, Order, Overview, Tier, TierArgs, backup};
 
 const OVERVIEW_EVERY: Duration = Duration::from_millis(500);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
@@ -219,7 +219,7 @@ impl Supervisor {
         let restores = unready()
             .filter(|setup| setup.route.tier.restore.is_some() || setup.route.is_ready())
             .map(|setup| RestoreProgress {
-                key: key_of(&setup.route.stream),
+                key: setup.route.stream.key(),
                 incarnation: setup.route.stream.incarnation,
                 copied_bytes: setup.copied_bytes.get(),
             });

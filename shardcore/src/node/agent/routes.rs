@@ -26,6 +26,7 @@ use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
+use super::stream_name;
 use super::tenure::{Tenure, is_in_memory};
 use super::voters::Memberships;
 
@@ -65,13 +66,8 @@ impl Spec {
             bytes: limits.max_size_bytes,
             age_ms: limits.max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
         };
-        let key = StreamKey {
-            tenant_id: stream.tenant_id.clone(),
-            namespace: stream.namespace.clone(),
-            stream: stream.stream.clone(),
-        };
         Spec {
-            key: (Resource::Stream, key),
+            key: (Resource::Stream, stream.key()),
             shards: stream.shards,
             dedup_window_seconds: stream.dedup_window_seconds,
             first_version: 0,
@@ -231,7 +227,7 @@ impl RouteMaker {
                 .filter(|stream| {
                     self.serves_kafka && stream.consistency == felix_control::Consistency::Leader
                 })
-                .filter_map(|stream| Some(self.incarnations.get(&Spec::of_stream(stream).key)?.uid))
+                .filter_map(|stream| self.uid_of(stream))
                 .collect(),
             deleted_streams: self.deleted_streams(catalog),
             record_publishers: self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE),
@@ -270,7 +266,11 @@ impl RouteMaker {
             compression,
             unconfirmed: revision.unconfirmed,
         };
-        Some((self.incarnations.get(&Spec::of_stream(stream).key)?.uid, settings))
+        Some((self.uid_of(stream)?, settings))
+    }
+
+    fn uid_of(&self, stream: &Stream) -> Option<StreamUid> {
+        self.incarnations.get(&(Resource::Stream, stream.key())).map(|known| known.uid)
     }
 
     fn tier(&self, stream: &Stream) -> Option<(StreamUid, Arc<TierRoute>)> {
@@ -282,7 +282,7 @@ impl RouteMaker {
             })
         };
         let tier = stream.tier.clone().or_else(default).filter(|tier| stream.durable && !tier.stopped)?;
-        let uid = self.incarnations.get(&Spec::of_stream(stream).key)?.uid;
+        let uid = self.uid_of(stream)?;
         let held = self.last.cluster.tiers.get(&uid).filter(|held| held.stream == *stream).cloned();
         let id = tier.directory_id(&self.cluster_id, stream.incarnation);
         Some((uid, held.unwrap_or_else(|| Arc::new(TierRoute { stream: stream.clone(), tier, id }))))
@@ -310,11 +310,8 @@ impl RouteMaker {
             let known = self.incarnations.entry(spec.key.clone()).or_insert_with(|| {
                 let uid = StreamUid(*next_uid);
                 *next_uid += 1;
-                let name = StreamName {
-                    tenant: spec.key.1.tenant_id.as_str().into(),
-                    namespace: spec.key.1.namespace.as_str().into(),
-                    stream: spec.key.1.stream.as_str().into(),
-                };
+                let key = &spec.key.1;
+                let name = stream_name([&key.tenant_id, &key.namespace, &key.stream]);
                 IncarnationState {
                     incarnation: spec.incarnation,
                     uid,
