@@ -414,11 +414,7 @@ impl Agent {
                 self.memberships_due = true;
             }
             Done::Report(outcome) => {
-                match &outcome {
-                    Ok(_) => self.report_trouble.over(),
-                    Err(error) => self.report_trouble.note(error),
-                }
-                if self.reporter.handle_reply(outcome.ok(), now) {
+                if self.reporter.handle_reply(self.report_trouble.check(outcome), now) {
                     self.catalog.retry_now();
                 }
             }
@@ -426,11 +422,7 @@ impl Agent {
             Done::Load(outcome) => self.take_load_ack(outcome.ok()),
             Done::Routes => self.routed.completed(),
             Done::Orphans(outcome) => {
-                match &outcome {
-                    Ok(_) => self.orphans_trouble.over(),
-                    Err(error) => self.orphans_trouble.note(error),
-                }
-                self.doomed.extend(self.orphans.handle_reply(outcome.ok(), now));
+                self.doomed.extend(self.orphans.handle_reply(self.orphans_trouble.check(outcome), now));
                 // Not earlier, so that the control plane can list the orphans of every ready broker.
                 self.status.set_synced();
             }
@@ -443,13 +435,8 @@ impl Agent {
                 self.auth.poll_failed(now);
             }
             Done::Usage(outcome) => self.auth.usage_reported(outcome.ok(), now),
-            Done::Keys(tenant, Ok(jwks)) => {
-                self.keys_trouble.over();
-                self.keys.fetched(&tenant, Some(&jwks), now);
-            }
-            Done::Keys(tenant, Err(error)) => {
-                self.keys_trouble.note(&error);
-                self.keys.fetched(&tenant, None, now);
+            Done::Keys(tenant, outcome) => {
+                self.keys.fetched(&tenant, self.keys_trouble.check(outcome).as_ref(), now);
             }
         }
         Ok(())

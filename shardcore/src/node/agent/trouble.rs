@@ -15,6 +15,11 @@ impl Trouble {
         Trouble { what, cause: None }
     }
 
+    /// Logs the outcome of a call, and returns its response.
+    pub(crate) fn check<T>(&mut self, outcome: Result<T, ApiError>) -> Option<T> {
+        outcome.inspect(|_| self.over()).inspect_err(|error| self.note(error)).ok()
+    }
+
     pub(crate) fn note(&mut self, error: &ApiError) {
         if self.cause.replace(discriminant(error)) == Some(discriminant(error)) {
             tracing::debug!(%error, "{} failed again", self.what);
