@@ -28,6 +28,15 @@ enum Order {
 
 struct Link {
     channel: ChannelSender<ToCore>,
+    unsent: Unsent,
+    /// The last flush left messages in `unsent`.
+    waiting: bool,
+    /// The core has dropped its end of the channel.
+    closed: bool,
+}
+
+#[derive(Default)]
+struct Unsent {
     tls: Option<Arc<rustls::ServerConfig>>,
     peer_tls: Option<PeerTls>,
     keys: Option<Arc<Keys>>,
@@ -40,8 +49,6 @@ struct Link {
     topics: VecDeque<ToCore>,
     measure: bool,
     order: Option<Order>,
-    /// The core has dropped its end of the channel.
-    closed: bool,
 }
 
 /// The channels to all cores, in core order.
@@ -52,87 +59,71 @@ pub(crate) struct Links {
 impl Links {
     /// Wraps one channel per core.
     pub(crate) fn new(channels: Vec<ChannelSender<ToCore>>) -> Links {
-        let link = |channel| Link {
-            channel,
-            tls: None,
-            peer_tls: None,
-            keys: None,
-            allowances: None,
-            routes: None,
-            volumes: None,
-            logs: VecDeque::new(),
-            topics: VecDeque::new(),
-            measure: false,
-            order: None,
-            closed: false,
-        };
+        let link = |channel| Link { channel, unsent: Unsent::default(), waiting: false, closed: false };
         Links { links: channels.into_iter().map(link).collect() }
     }
 
     /// New routes for every core.
     pub(crate) fn routes(&mut self, routes: &Arc<Routes>) {
-        self.each(|link| link.routes = Some(Arc::clone(routes)));
+        self.each(|unsent| unsent.routes = Some(Arc::clone(routes)));
     }
 
     /// Sends each core the volumes to open its log engines on, in core order.
     pub(crate) fn volumes(&mut self, volumes: Vec<Vec<VolumeStart>>) {
         for (link, volumes) in self.links.iter_mut().zip(volumes) {
-            link.volumes = Some(volumes);
-            link.flush();
+            link.send(|unsent| unsent.volumes = Some(volumes));
         }
     }
 
     /// New keys for every core.
     pub(crate) fn keys(&mut self, keys: &Arc<Keys>) {
-        self.each(|link| link.keys = Some(Arc::clone(keys)));
+        self.each(|unsent| unsent.keys = Some(Arc::clone(keys)));
     }
 
     /// Each core's share of the quotas.
     pub(crate) fn allowances(&mut self, shares: &PerCore<Allowance>) {
-        for (core, link) in self.links.iter_mut().enumerate().filter(|(_, link)| !link.closed) {
+        for (core, link) in self.links.iter_mut().enumerate() {
             let allowances =
                 shares.tenants.iter().filter_map(|(tenant, cores)| Some((tenant.clone(), *cores.get(core)?)));
-            link.allowances = Some(allowances.collect());
-            link.flush();
+            link.send(|unsent| unsent.allowances = Some(allowances.collect()));
         }
     }
 
     /// A new certificate for every core.
     pub(crate) fn tls(&mut self, tls: &Arc<rustls::ServerConfig>) {
-        self.each(|link| link.tls = Some(Arc::clone(tls)));
+        self.each(|unsent| unsent.tls = Some(Arc::clone(tls)));
     }
 
     /// A new peer certificate for every core.
     pub(crate) fn peer_tls(&mut self, tls: &PeerTls) {
-        self.each(|link| link.peer_tls = Some(tls.clone()));
+        self.each(|unsent| unsent.peer_tls = Some(tls.clone()));
     }
 
     /// Sends a `ToCore::Topic` or `ToCore::Login` to the core that requested it.
     pub(crate) fn topic(&mut self, core: CoreId, reply: ToCore) {
-        if let Some(link) = self.links.get_mut(usize::from(core.0)).filter(|link| !link.closed) {
-            link.topics.push_back(reply);
-            link.flush();
+        if let Some(link) = self.links.get_mut(usize::from(core.0)) {
+            link.send(|unsent| unsent.topics.push_back(reply));
         }
     }
 
     /// Orders every core to report its load.
     pub(crate) fn measure(&mut self) {
-        self.each(|link| link.measure = true);
+        self.each(|unsent| unsent.measure = true);
     }
 
     /// Orders every core to finish its requests and close its connections.
     pub(crate) fn drain(&mut self) {
-        self.each(|link| link.order = link.order.max(Some(Order::Drain)));
+        self.each(|unsent| unsent.order = unsent.order.max(Some(Order::Drain)));
     }
 
     /// Orders every core to stop at once.
     pub(crate) fn stop(&mut self) {
-        self.each(|link| link.order = Some(Order::Stop));
+        self.each(|unsent| unsent.order = Some(Order::Stop));
     }
 
     /// Whether a message waits for room. If so, call `flush` again soon.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.links.iter().any(|link| !link.is_empty())
+        self.links.iter().any(|link| link.waiting)
     }
 
     /// Whether any core has exited.
@@ -140,10 +131,9 @@ impl Links {
         self.links.iter().any(|link| link.closed)
     }
 
-    fn each(&mut self, change: impl Fn(&mut Link)) {
-        for link in self.links.iter_mut().filter(|link| !link.closed) {
-            change(link);
-            link.flush();
+    fn each(&mut self, change: impl Fn(&mut Unsent)) {
+        for link in &mut self.links {
+            link.send(&change);
         }
     }
 
@@ -157,47 +147,41 @@ impl Links {
 
 impl CarriesOrders for Links {
     fn order(&mut self, core: CoreId, order: LogOrder) {
-        if let Some(link) = self.links.get_mut(usize::from(core.0)).filter(|link| !link.closed) {
-            link.logs.push_back(order);
-            link.flush();
+        if let Some(link) = self.links.get_mut(usize::from(core.0)) {
+            link.send(|unsent| unsent.logs.push_back(order));
         }
     }
 }
 
 impl Link {
-    fn is_empty(&self) -> bool {
-        let snapshots =
-            self.tls.is_none() && self.peer_tls.is_none() && self.keys.is_none() && self.routes.is_none();
-        snapshots
-            && self.allowances.is_none()
-            && self.volumes.is_none()
-            && self.logs.is_empty()
-            && self.topics.is_empty()
-            && !self.measure
-            && self.order.is_none()
+    /// Lets `add` queue a message, unless the core has exited, and sends the messages that fit.
+    fn send(&mut self, add: impl FnOnce(&mut Unsent)) {
+        if !self.closed {
+            add(&mut self.unsent);
+            self.flush();
+        }
     }
 
     fn flush(&mut self) {
-        while let Some(message) = self.take_next() {
+        self.waiting = false;
+        while let Some(message) = self.unsent.take_next() {
             match self.channel.try_send(message) {
                 Ok(()) => {}
                 Err(ChannelError::Full(message)) => {
-                    self.put_back(message);
+                    self.unsent.put_back(message);
+                    self.waiting = true;
                     return;
                 }
                 Err(ChannelError::Closed(_)) => {
+                    self.unsent = Unsent::default();
                     self.closed = true;
-                    (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
-                    (self.volumes, self.peer_tls, self.allowances) = (None, None, None);
-                    self.logs.clear();
-                    self.topics.clear();
-                    self.measure = false;
-                    return;
                 }
             }
         }
     }
+}
 
+impl Unsent {
     fn take_next(&mut self) -> Option<ToCore> {
         if let Some(tls) = self.tls.take() {
             return Some(ToCore::Tls(tls));
