@@ -51,27 +51,17 @@ pub fn parse(
 ) -> Result<Invocation, ArgsError> {
     let matches = command().try_get_matches_from(arguments)?;
     match matches.subcommand() {
-        Some(("config", config)) => match config.subcommand() {
-            Some((_, print)) => Ok(Invocation::PrintConfig {
+        Some(("config", config)) => {
+            let print = required_subcommand(config);
+            Ok(Invocation::PrintConfig {
                 config: super::enrollment::with_cluster_defaults(load(print, environment)?),
                 with_origin: print.get_flag("origin"),
-            }),
-            None => Err(command()
-                .error(clap::error::ErrorKind::MissingSubcommand, "config print [--origin]")
-                .into()),
-        },
-        Some(("inspect", inspect)) => match inspect.subcommand() {
-            Some((_, log)) => Ok(Invocation::InspectLog(InspectLog::of(log))),
-            None => {
-                Err(command().error(clap::error::ErrorKind::MissingSubcommand, "inspect log <DIR>").into())
-            }
-        },
-        Some(("repair", repair)) => match repair.subcommand() {
-            Some((_, log)) => Ok(Invocation::RepairLog(RepairLog::of(log))),
-            None => {
-                Err(command().error(clap::error::ErrorKind::MissingSubcommand, "repair log <DIR>").into())
-            }
-        },
+            })
+        }
+        Some(("inspect", inspect)) => {
+            Ok(Invocation::InspectLog(InspectLog::of(required_subcommand(inspect))))
+        }
+        Some(("repair", repair)) => Ok(Invocation::RepairLog(RepairLog::of(required_subcommand(repair)))),
         Some(("doctor", doctor)) => {
             let file = named_file(doctor, &environment).or_else(Doctor::default_file);
             Ok(Invocation::Doctor(Doctor::of(doctor, load_file(file.clone(), doctor, environment)?, file)))
@@ -81,6 +71,10 @@ pub fn parse(
         }
         _ => Ok(Invocation::Run(load(&matches, environment)?)),
     }
+}
+
+fn required_subcommand(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().expect("clap rejects a missing subcommand").1
 }
 
 fn command() -> Command {
