@@ -252,7 +252,9 @@ impl Copier {
         let (mut reported, mut tick, mut progressed, mut drains) =
             (acked, Instant::now() + TICK, Instant::now(), false);
         let start = |transfer: Transfer<'a>, is_first: bool| {
-            let sent = self.send(writer, transfer.records.clone(), transfer.codec, transfer.from);
+            let expected = Offset(transfer.from.destination);
+            let sent =
+                self.bulk.append_with(transfer.codec, shard, writer, transfer.records.clone(), expected);
             // A forced yield could reorder the requests.
             unconstrained(sent).map(move |sent| (sent, transfer, is_first))
         };
@@ -292,16 +294,6 @@ impl Copier {
             }
         }
         Ok(())
-    }
-
-    async fn send(
-        &self,
-        writer: NonZeroU64,
-        records: Records,
-        codec: Option<Codec>,
-        from: Checkpoint,
-    ) -> Result<(), ConditionError> {
-        self.bulk.append_with(codec, self.shard, writer, records, Offset(from.destination)).await
     }
 
     fn explain(&self, error: ConditionError, transfer: &Transfer<'_>) -> Failure {
