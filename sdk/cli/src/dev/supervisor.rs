@@ -1,12 +1,11 @@
 //! Tracks one server across its restarts. Scope: per server.
 //! Invariants: waiting can be cancelled, so a server that is slow to start never delays the restart of another.
 
-use std::future::poll_fn;
-use std::task::Poll;
 use std::time::Duration;
 
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
+use futures::future::select_all;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -143,11 +142,7 @@ impl<T: DeserializeOwned> Supervisor<T> {
 
 /// The next change of any of `servers`, with that server's index.
 pub async fn next_change<T: DeserializeOwned>(servers: &mut [Supervisor<T>]) -> (usize, Change) {
-    let mut changes: Vec<_> = servers.iter_mut().map(|server| Box::pin(server.next_change())).collect();
-    poll_fn(|cx| {
-        let polled = changes.iter_mut().map(|change| change.as_mut().poll(cx));
-        let mut indexed = polled.enumerate().map(|(index, poll)| poll.map(|change| (index, change)));
-        indexed.find(Poll::is_ready).unwrap_or(Poll::Pending)
-    })
-    .await
+    let (change, index, _) =
+        select_all(servers.iter_mut().map(|server| Box::pin(server.next_change()))).await;
+    (index, change)
 }
