@@ -3,17 +3,17 @@
 //! Invariants: the CA survives restarts, so clients keep trusting it; the leaf is reissued at each start and after two
 //! thirds of its lifetime, cannot sign certificates, and is valid for localhost, 127.0.0.1 and ::1; keys are 0600.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_sdk_tools::private_file;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
 
-use super::folder::Folder;
+use super::folder::{Folder, file_failure, write_private};
 use super::node::Node;
 
 const AUTHORITY_NAME: &str = "Felix development authority";
@@ -69,8 +69,8 @@ impl Certificates {
             let key = KeyPair::generate().map_err(failed)?;
             let certificate = authority_params()?.self_signed(&key).map_err(failed)?;
             // Write the certificate last: its presence marks the CA as complete.
-            write(&files.ca_key_file, &key.serialize_pem())?;
-            write(&files.ca_file, &certificate.pem())?;
+            write_private(&files.ca_key_file, &key.serialize_pem())?;
+            write_private(&files.ca_file, &certificate.pem())?;
         }
         files.renew_leaf()?;
         Ok(files)
@@ -81,8 +81,7 @@ impl Certificates {
     /// # Errors
     /// As [`Certificates::prepare`].
     pub fn renew_leaf(&self) -> Outcome {
-        let pem = std::fs::read_to_string(&self.ca_key_file)
-            .map_err(|error| Failure::other(format!("{}: {error}", self.ca_key_file.display())))?;
+        let pem = std::fs::read_to_string(&self.ca_key_file).map_err(file_failure(&self.ca_key_file))?;
         let key = KeyPair::from_pem(&pem).map_err(|error| {
             Failure::other(format!(
                 "{} is not a valid key ({error}); remove its directory to generate a new CA",
@@ -93,8 +92,8 @@ impl Certificates {
         let leaf_key = KeyPair::generate().map_err(failed)?;
         let leaf = leaf_params(self.peer)?.signed_by(&leaf_key, &issuer).map_err(failed)?;
         // The broker treats a mismatched pair as a replacement in progress, and tries again.
-        write(&self.leaf_key_file, &leaf_key.serialize_pem())?;
-        write(&self.leaf_file, &leaf.pem())
+        write_private(&self.leaf_key_file, &leaf_key.serialize_pem())?;
+        write_private(&self.leaf_file, &leaf.pem())
     }
 
     /// How long a leaf is used.
@@ -127,34 +126,15 @@ fn leaf_params(peer: Option<Node>) -> Outcome<CertificateParams> {
 
 fn valid_for(params: &mut CertificateParams, days: u32) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let date = |since: Duration| {
-        let (year, month, day) = civil_date(since.as_secs() / DAY.as_secs());
-        date_time_ymd(year, month, day)
-    };
-    params.not_before = date(now.saturating_sub(DAY * BACKDATED_DAYS));
-    params.not_after = date(now + DAY * days);
+    let today = (now.as_secs() / DAY.as_secs()) as u32;
+    set_validity(params, today.saturating_sub(BACKDATED_DAYS)..today + days);
 }
 
-/// Year, month and day of a day number since 1970-01-01, in the Gregorian calendar. Years are counted from March, so
-/// that the leap day is a year's last.
-fn civil_date(days: u64) -> (i32, u8, u8) {
-    const DAYS_TO_MARCH_0000: u64 = 719_468;
-    const DAYS_OF_400_YEARS: u64 = 146_097;
-    let days = days + DAYS_TO_MARCH_0000;
-    let (era, day_of_era) = (days / DAYS_OF_400_YEARS, days % DAYS_OF_400_YEARS);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let small = |number: u64| u8::try_from(number).unwrap_or(1);
-    (i32::try_from(year).unwrap_or(9_999), small(month), small(day))
-}
-
-fn write(path: &std::path::Path, pem: &str) -> Outcome {
-    private_file::write(path, pem.as_bytes())
-        .map_err(|error| Failure::other(format!("{}: {error}", path.display())))
+/// `days` are counted from 1970-01-01.
+fn set_validity(params: &mut CertificateParams, days: Range<u32>) {
+    let epoch = date_time_ymd(1970, 1, 1);
+    params.not_before = epoch + DAY * days.start;
+    params.not_after = epoch + DAY * days.end;
 }
 
 fn failed(error: rcgen::Error) -> Failure {
@@ -174,7 +154,7 @@ mod tests {
 
     #[test]
     fn days_become_dates() {
-        for (days, date) in [
+        for (days, (year, month, day)) in [
             (0, (1970, 1, 1)),
             (59, (1970, 3, 1)),
             (11_016, (2000, 2, 29)),
@@ -182,7 +162,9 @@ mod tests {
             (47_540, (2100, 2, 28)),
             (47_541, (2100, 3, 1)),
         ] {
-            assert_eq!(civil_date(days), date);
+            let mut params = CertificateParams::default();
+            set_validity(&mut params, days..days);
+            assert_eq!([params.not_before, params.not_after], [date_time_ymd(year, month, day); 2]);
         }
     }
 

@@ -15,14 +15,13 @@ use felix_sdk_tools::api::Api;
 use felix_sdk_tools::dev_file::{DevFile, DevNode, Pids, pass_on};
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
-use felix_sdk_tools::private_file;
 use felix_sdk_tools::settings::Secret;
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::certificates::Certificates;
-use super::folder::Folder;
+use super::folder::{Folder, file_failure, write_private};
 use super::gateway::Gateway;
 use super::node::Node;
 use super::plan::{ADOPT_SETTING, Plan};
@@ -120,8 +119,7 @@ impl Cluster {
         plan.check_ports()?;
         let certificates = Certificates::prepare(&folder)?;
         let secret: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
-        private_file::write(&folder.bootstrap_secret(), secret.as_bytes())
-            .map_err(|error| Failure::other(format!("{}: {error}", folder.bootstrap_secret().display())))?;
+        write_private(&folder.bootstrap_secret(), &secret)?;
         for path in plan.ready_file.iter().chain([&folder.ready_file(OWN_FILE)]) {
             // Remove any ready file that a killed `felix dev` left.
             let _ = std::fs::remove_file(path);
@@ -200,7 +198,7 @@ impl Cluster {
         self.served().await?;
         // Write the context first, so that a process waiting for the ready file may use either.
         if let Some(path) = &self.context {
-            write(&self.dev_file()?, path)?;
+            self.dev_file()?.write(path).map_err(file_failure(path))?;
         }
         self.write_ready_files()
     }
@@ -420,18 +418,19 @@ impl Cluster {
     async fn renew_tokens(&mut self) -> Outcome {
         let bootstrap = self.bootstrap()?;
         let mut tokens = self.tokens.clone();
-        let (tokens, outcome) = tokio::task::spawn_blocking(move || {
+        let (tokens, outcome) = Self::blocking(move || {
             let outcome = tokens.renew(&bootstrap);
-            (tokens, outcome)
+            Ok((tokens, outcome))
         })
-        .await
-        .map_err(|error| Failure::other(error.to_string()))?;
+        .await?;
         self.tokens = tokens;
         outcome
     }
 
     /// Runs a blocking request off the thread that watches signals and servers.
-    async fn blocking(request: impl FnOnce() -> Outcome + Send + 'static) -> Outcome {
+    async fn blocking<T: Send + 'static>(
+        request: impl FnOnce() -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
         tokio::task::spawn_blocking(request).await.map_err(|error| Failure::other(error.to_string()))?
     }
 
@@ -490,7 +489,10 @@ impl Cluster {
     fn write_ready_files(&self) -> Outcome {
         let file = self.dev_file()?;
         let context = self.context.iter().filter(|path| self.is_own(path));
-        self.ready_files.iter().chain(context).try_for_each(|path| write(&file, path))
+        self.ready_files
+            .iter()
+            .chain(context)
+            .try_for_each(|path| file.write(path).map_err(file_failure(path)))
     }
 
     /// The data directory identifies a file's cluster, since no two clusters share one.
@@ -540,10 +542,6 @@ fn broker_ports(plan: &Plan, node: Node) -> io::Result<Ports> {
         ports.insert("kafka_listen", Port::tcp(number)?);
     }
     Ok(ports)
-}
-
-fn write(file: &DevFile, path: &Path) -> Outcome {
-    file.write(path).map_err(|error| Failure::other(format!("{}: {error}", path.display())))
 }
 
 /// Reports the outcome of a restart.

@@ -25,15 +25,13 @@ impl Folder {
     ///
     /// # Errors `Usage` if the path is not a directory; `Other` if it cannot be created or another `felix dev` uses it.
     pub fn open(root: &Path) -> Outcome<Folder> {
-        let failed =
-            |path: &Path, error: std::io::Error| Failure::other(format!("{}: {error}", path.display()));
         if root.exists() && !root.is_dir() {
             return Err(Failure::usage(format!("--data-dir {} is not a directory", root.display())));
         }
         for folder in
             [root.to_owned(), root.join("run"), root.join("log"), root.join("tls"), root.join("tokens")]
         {
-            private_file::create_private_dir(&folder).map_err(|error| failed(&folder, error))?;
+            private_file::create_private_dir(&folder).map_err(file_failure(&folder))?;
         }
         let path = root.join(LOCK);
         let mut options = File::options();
@@ -43,10 +41,10 @@ impl Folder {
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(|error| failed(&path, error))?;
+            .map_err(file_failure(&path))?;
         match lock_soon(&lock) {
             Ok(()) => {}
-            Err(TryLockError::Error(error)) => return Err(failed(&path, error)),
+            Err(TryLockError::Error(error)) => return Err(file_failure(&path)(error)),
             Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
                 // Only for the message.
@@ -59,7 +57,7 @@ impl Folder {
             }
         }
         let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-        written.map_err(|error| failed(&path, error))?;
+        written.map_err(file_failure(&path))?;
         Ok(Folder { root: root.to_owned(), _lock: lock })
     }
 
@@ -94,6 +92,16 @@ impl Folder {
     pub fn bootstrap_secret(&self) -> PathBuf {
         self.root.join("run/bootstrap.token")
     }
+}
+
+/// Writes a file that only its owner can read.
+pub fn write_private(path: &Path, text: &str) -> Outcome {
+    private_file::write(path, text.as_bytes()).map_err(file_failure(path))
+}
+
+/// Turns an error into a failure that names `path`.
+pub fn file_failure<E: std::fmt::Display>(path: &Path) -> impl FnOnce(E) -> Failure {
+    move |error| Failure::other(format!("{}: {error}", path.display()))
 }
 
 /// Locks the file, with retries: a process that merely tests the lock holds it briefly.

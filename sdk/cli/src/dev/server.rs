@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
+use super::folder::file_failure;
 use crate::tied;
 
 /// How long a server may take to write its ready file. A broker first replays its caches, and any log without a
@@ -137,12 +138,10 @@ impl Launch {
     ///
     /// # Errors `Other` if the process or its log file cannot be created.
     pub fn start(&self) -> Outcome<Server> {
-        let failed =
-            |what: &Path, error: std::io::Error| Failure::other(format!("{}: {error}", what.display()));
         // Remove an earlier process's ready file.
         match std::fs::remove_file(&self.ready_file) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(&self.ready_file, error));
+                return Err(file_failure(&self.ready_file)(error));
             }
             _ => {}
         }
@@ -150,7 +149,7 @@ impl Launch {
             .create(true)
             .append(true)
             .open(&self.log_file)
-            .map_err(|error| failed(&self.log_file, error))?;
+            .map_err(file_failure(&self.log_file))?;
         let current_exe = std::env::current_exe().map_err(|error| Failure::other(error.to_string()))?;
         let mut command = Command::new(current_exe);
         command
@@ -167,7 +166,7 @@ impl Launch {
             .kill_on_drop(true);
         forget_settings(command.as_std_mut());
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        let child = command.spawn().map_err(|error| failed(&self.program, error))?;
+        let child = command.spawn().map_err(file_failure(&self.program))?;
         let pid = child.id().ok_or_else(|| Failure::other("the process has no id"))?;
         Ok(Server {
             name: self.name,
@@ -202,8 +201,7 @@ impl Server {
         let deadline = self.started + READY_TIMEOUT;
         loop {
             if let Ok(text) = std::fs::read(&self.ready_file) {
-                return serde_json::from_slice(&text)
-                    .map_err(|error| Failure::other(format!("{}: {error}", self.ready_file.display())));
+                return serde_json::from_slice(&text).map_err(file_failure(&self.ready_file));
             }
             tokio::select! {
                 status = self.ended() => return Err(self.explain(&format!("ended ({status})"))),

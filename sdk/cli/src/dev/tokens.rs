@@ -9,11 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use felix_control::{Audience, DevTokenRequest};
 use felix_sdk_tools::api::Api;
-use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_sdk_tools::private_file;
+use felix_sdk_tools::failure::Outcome;
 
 use super::TENANT;
-use super::folder::Folder;
+use super::folder::{Folder, write_private};
 use super::node::Node;
 use crate::commands::token::mint;
 
@@ -96,8 +95,7 @@ impl Tokens {
                 audience,
             };
             let response = mint(bootstrap, TENANT, &request)?;
-            private_file::write(file, response.felix_token.as_bytes())
-                .map_err(|error| Failure::other(format!("{}: {error}", file.display())))
+            write_private(file, &response.felix_token)
         };
         write(&self.broker_file, "developer", broker, Audience::Broker)?;
         write(&self.controlplane_file, "developer", controlplane, Audience::ControlPlane)?;
