@@ -200,6 +200,20 @@ def test_top_handles_a_key_that_arrives_together_with_a_resize(cluster):
         top.shows("status 0")
 
 
+def test_top_fails_without_a_crash_when_its_terminal_closes_and_no_signal_arrives(cluster):
+    ours, theirs = pty.openpty()
+    terminal = dict.fromkeys(["stdin", "stdout", "stderr"], theirs)
+    with subprocess.Popen([program("felix"), "top"], env=cluster.env, start_new_session=True, **terminal) as top:
+        try:
+            os.close(theirs)
+            with open(ours, "rb", buffering=0) as screen:
+                shown = bytearray()
+                until("top hides the cursor", lambda: shown.extend(screen.read(4096)) or b"\x1b[?25l" in shown)
+            assert top.wait(WAIT_S) == 1
+        finally:
+            top.kill()
+
+
 def test_top_fits_hundreds_of_cores_into_any_terminal_and_escapes_names(cluster):
     document = cluster.json("top")
     first = document["brokers"][0]

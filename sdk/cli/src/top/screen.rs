@@ -3,6 +3,7 @@
 //! Invariants: the terminal is restored on return; old metrics are marked as stale; all text is escaped.
 
 use std::io;
+use std::mem::ManuallyDrop;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
@@ -40,8 +41,11 @@ struct Screen {
 
 /// Runs until the user quits or a signal arrives.
 pub fn show(first: &Snapshot, updates: &Receiver<Outcome<Snapshot>>, stop: &Interrupt) -> io::Result<()> {
-    let outcome =
-        ratatui::try_init().and_then(|mut terminal| Screen::new(first).run(&mut terminal, updates, stop));
+    let outcome = ratatui::try_init().and_then(|terminal| {
+        // Its destructor only shows the cursor, and panics if the terminal has closed.
+        let mut terminal = ManuallyDrop::new(terminal);
+        Screen::new(first).run(&mut terminal, updates, stop).and(terminal.show_cursor())
+    });
     outcome.and(ratatui::try_restore())
 }
 
