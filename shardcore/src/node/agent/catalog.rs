@@ -25,7 +25,7 @@ use super::routed::Position;
 
 /// How long a long poll for assignment changes may wait.
 pub(crate) const LONG_POLL: Duration = Duration::from_secs(20);
-/// The minimum time between two assignment polls if the first returned empty at once.
+/// The minimum time between two long polls if the first returned empty at once.
 const EMPTY_POLL_GAP: Duration = Duration::from_millis(250);
 
 /// What can be fetched, in the order of the initial fetches.
@@ -117,7 +117,7 @@ pub(crate) struct Catalog {
     /// The enabled fleet features. Enabling is permanent, so the set only grows.
     features: BTreeSet<String>,
     outdated_brokers: Vec<String>,
-    /// `None` if the control plane cannot wait for node changes.
+    /// `None` before the first list of nodes.
     nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
     changed: bool,
@@ -206,10 +206,9 @@ impl Catalog {
         // Even an empty catalog has to reach the cores.
         self.changed |= taken.changed || self.is_synced() != was_synced;
         drop((self.namespaces.take_ended(), self.assignments.take_ended()));
-        let long_poll = kind == Kind::Assignments || kind == Kind::Nodes && self.nodes_version.is_some();
         let gap = match kind {
             _ if taken.more => Duration::ZERO,
-            _ if long_poll => {
+            Kind::Assignments | Kind::Nodes => {
                 EMPTY_POLL_GAP.saturating_sub(now.saturating_since(self.paces[kind as usize].sent_at))
             }
             _ => self.sync_interval,

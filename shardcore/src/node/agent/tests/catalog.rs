@@ -76,21 +76,22 @@ fn a_failure_is_tried_again_later_and_syncs_nothing() {
 }
 
 #[test]
-fn after_the_first_read_each_kind_is_fetched_per_interval_and_assignments_long_poll() {
+fn after_the_first_read_each_kind_is_fetched_per_interval_and_assignments_and_nodes_long_poll() {
     let mut catalog = synced();
     assert!(due(&mut catalog, at(249)).is_empty());
     let poll = Fetch::Changes { kind: Kind::Assignments, since: 1, wait: LONG_POLL };
-    assert_eq!(due(&mut catalog, at(250)), [poll]);
+    assert_eq!(due(&mut catalog, at(250)), [poll, Fetch::Nodes { since: 0 }]);
     assert_eq!(catalog.next_due(), Some(at(2_000)));
     let fetches: Vec<Kind> = due(&mut catalog, at(2_000)).iter().map(Fetch::kind).collect();
-    assert_eq!(fetches, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes]);
+    assert_eq!(fetches, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams]);
     assert!(due(&mut catalog, at(9_000)).is_empty(), "everything is in flight");
 }
 
 #[test]
 fn a_new_assignment_makes_the_catalog_be_read_at_once() {
     let mut catalog = synced();
-    assert_eq!(due(&mut catalog, at(250)).len(), 1);
+    assert_eq!(due(&mut catalog, at(250)).len(), 2);
+    catalog.handle_reply(empty_snapshot(Kind::Nodes), at(260));
     catalog.handle_reply(first_change(AssignmentOp::Assigned, assignment("s", 0, "me", 1, 1)), at(300));
     let fetches: Vec<Kind> = due(&mut catalog, at(300)).iter().map(Fetch::kind).collect();
     assert_eq!(
