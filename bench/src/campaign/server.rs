@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_sdk::Compression;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -39,8 +38,6 @@ pub(crate) struct Server<'s> {
     pub running: Option<Running<'s>>,
     /// What the jobs of all generators have in common.
     pub job: Job,
-    /// The setting of the streams that were created.
-    pub compression: Compression,
 }
 
 impl<'s> Server<'s> {
@@ -67,16 +64,7 @@ impl<'s> Server<'s> {
         let (hosts, running) =
             (&site.brokers[..site.brokers.len().min(seats.len())], Running::of(campaign, cell)?);
         let dirs = in_parallel(hosts, |host| host.remote.call(Request::Reset(site.storage.clone())))?;
-        let mut server = Server {
-            site,
-            cell,
-            seats,
-            hosts,
-            dirs,
-            running,
-            job,
-            compression: cell.application.compression,
-        };
+        let mut server = Server { site, cell, seats, hosts, dirs, running, job };
         match (&server.running, cell.system) {
             (Some(running), _) => running.describe(&mut server.job)?,
             (None, System::Broker) => server.start_cluster(site.port)?,
@@ -192,19 +180,14 @@ impl<'s> Server<'s> {
             let mut args = Vec::from_iter(line.split(' '));
             args.extend((noun == "stream" && !cell.shape.storage.is_durable()).then_some("--memory"));
             args.extend((replicas > 1).then_some("--consistency=quorum"));
-            args.extend(self.compression.codec().iter().flat_map(|codec| ["--compression", codec.name()]));
+            let codec = cell.application.compression.codec();
+            args.extend(codec.iter().flat_map(|codec| ["--compression", codec.name()]));
             if let Some(running) = &mut self.running {
                 running.create(name, &args[2..])?;
                 continue;
             }
-            let mut created = exec(&self.hosts[0], &args);
-            if cell.is_baseline
-                && created.as_ref().is_err_and(|error| error.why.contains("compression is not allowed"))
-            {
-                self.compression = Compression::None;
-                created = exec(&self.hosts[0], &args[..args.len() - 2]);
-            }
-            expected += created.map(|_| shards as usize)?;
+            exec(&self.hosts[0], &args)?;
+            expected += shards as usize;
         }
         let deadline = Instant::now() + SERVING_DEADLINE;
         let serving = || {

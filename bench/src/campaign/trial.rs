@@ -94,7 +94,7 @@ fn measure(
     let counted = count(cell, &generators, &ledger, &seen.within(window), &histograms);
     let mut trial = Trial { number, started_unix_s, disk, load_average, ledger, generators, ..counted };
     trial.law.allowed *= f64::from(site.generators(cell));
-    trial.compression = server.compression;
+    trial.compression = cell.application.compression;
     trial.counts.stored_bytes_per_record = server.stored_bytes_per_record(&stream)?;
     if let Some((before, after)) = before.zip(counters()) {
         let per_record = |name| (after.total(name) - before.total(name)) / ledger.sent.max(1) as f64;

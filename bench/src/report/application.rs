@@ -15,8 +15,8 @@ const DELIVERIES: &str = "A delivery is one record that reached one subscriber i
     the number of cores.";
 const COUNTS: &str = "From the brokers' metrics, added up over all brokers. Syncs include writes that are durable by \
     themselves.";
-const BASELINE: &str = "This build divided by the baseline. Only the brokers differ; both loads use this build's SDK. A \
-    baseline that cannot store compressed batches runs uncompressed, as its row then says.";
+const BASELINE: &str =
+    "This build divided by the baseline. Only the brokers differ; both loads use this build's SDK.";
 
 struct Column(&'static str, fn(&Trial) -> Option<f64>);
 

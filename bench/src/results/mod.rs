@@ -162,7 +162,7 @@ pub struct Trial {
     pub usage: Usage,
     #[serde(default)]
     pub counts: Counts,
-    /// The stream's setting. It is none if the cell's baseline brokers cannot store compressed batches.
+    /// The stream's setting. In saved results, it is none if the baseline brokers could not store compressed batches.
     #[serde(default)]
     pub compression: Compression,
 }
