@@ -9,7 +9,7 @@ const WINDOW: usize = 2 << 20;
 fn fill_then_read(sizes: &[usize], by_sender: bool) {
     let window = WINDOW as u64;
     let server = QuicSettings { stream_window: window, conn_window_before_auth: 2 * window, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(server);
     let (ours, theirs) = pair.connected();
     if by_sender {
         pair.client.quic.protect_peer(ours);
@@ -33,9 +33,7 @@ fn fill_then_read(sizes: &[usize], by_sender: bool) {
     }
     assert_eq!(sent, WINDOW, "an unread stream holds exactly its window");
     pair.run_for(SECOND);
-    let mut received = Vec::new();
-    pair.server.read_all(theirs, stream, &mut received);
-    assert!(received == all[..sent], "sizes {sizes:?}");
+    assert!(pair.server.received(theirs, stream) == all[..sent], "sizes {sizes:?}");
 }
 
 const MIXES: [&[usize]; 3] = [&[1_000, 1_000, 20, 20, 20], &[500, 1, 1], &[2_500, 200, 30]];

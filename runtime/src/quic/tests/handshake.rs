@@ -71,8 +71,7 @@ fn every_datagram_of_a_connection_maps_to_the_requested_core() {
     let tls = pair.identity.client(&[]);
     let ours = pair.connect_with(tls, Some(5));
     pair.wait(SECOND, |pair| pair.server.connected());
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut pattern(1, 100_000));
+    pair.client.send(ours, pattern(1, 100_000));
     pair.run_for(SECOND);
     let trace = pair.trace.take().unwrap();
     assert!(trace.len() > 50);
@@ -104,8 +103,7 @@ fn new_certificates_are_for_new_connections_only() {
     let new_client = pair.connect_with(second.client(&[]), None);
     assert_eq!(pair.wait(SECOND, |pair| pair.client.connected()), new_client);
 
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut Bytes::from_static(b"still here"));
+    pair.client.send(ours, Bytes::from_static(b"still here"));
     pair.wait(SECOND, |pair| pair.server.opened());
 }
 
@@ -128,8 +126,7 @@ fn a_machine_that_refuses_new_connections_says_so_and_keeps_the_old_ones() {
 
 #[test]
 fn connections_over_the_limits_are_refused_and_counted_by_reason() {
-    let server = QuicSettings { max_connections: 2, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { max_connections: 2, ..settings() });
     for _ in 0..2 {
         pair.connected();
     }
@@ -138,16 +135,14 @@ fn connections_over_the_limits_are_refused_and_counted_by_reason() {
     assert_eq!(pair.wait(SECOND, |pair| pair.client.closed()).1, refusal("too many connections"));
     assert_eq!(pair.server.quic.refused().full, 1);
 
-    let server = QuicSettings { max_connections_per_ip: Some(1), ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { max_connections_per_ip: Some(1), ..settings() });
     let (first, _) = pair.connected();
     pair.connect(&[]);
     let (_, reason) = pair.wait(SECOND, |pair| pair.client.closed());
     assert_eq!(reason, refusal("too many connections from this address"));
     assert_eq!(pair.server.quic.refused().per_ip, 1);
     // The slot of a closed connection is free again once it drained.
-    let now = pair.now();
-    pair.client.quic.close(now, first, VarInt::from_u32(0), Bytes::new());
+    pair.client.quic.close(pair.clock, first, VarInt::from_u32(0), Bytes::new());
     pair.run_for(5 * SECOND);
     pair.client.take_events();
     pair.connect(&[]);
@@ -156,8 +151,7 @@ fn connections_over_the_limits_are_refused_and_counted_by_reason() {
 
 #[test]
 fn a_crowded_server_requires_address_validation() {
-    let server = QuicSettings { retry_above_handshakes: 0, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { retry_above_handshakes: 0, ..settings() });
     pair.connect(&[]);
     pair.wait(SECOND, |pair| pair.client.connected());
     pair.wait(SECOND, |pair| pair.server.connected());
@@ -168,7 +162,7 @@ fn a_crowded_server_requires_address_validation() {
 fn a_retry_token_of_one_core_is_good_on_another_and_useless_under_another_key() {
     for (token_key, served) in [([2; KEY_BYTES], true), ([3; KEY_BYTES], false)] {
         let crowded = QuicSettings { retry_above_handshakes: 0, ..settings() };
-        let mut pair = Pair::with(settings(), crowded.clone(), 1, Faults::none(MS));
+        let mut pair = Pair::with_server(crowded.clone());
         pair.connect(&[]);
         pair.settle();
         // The first core answers with a Retry, then another one takes over.
@@ -194,8 +188,7 @@ fn one_seed_gives_one_history_of_sizes_and_times() {
         let ours = pair.connect(&[]);
         pair.wait(20 * SECOND, |pair| pair.server.connected());
         pair.wait(20 * SECOND, |pair| pair.client.connected());
-        let stream = pair.client.quic.open_uni(ours).unwrap();
-        pair.client.quic.write(ours, stream, &mut pattern(1, 200_000));
+        pair.client.send(ours, pattern(1, 200_000));
         pair.run_for(5 * SECOND);
         let trace = pair.trace.take().unwrap();
         trace.into_iter().map(|(at, from, datagram)| (at, from, datagram.len())).collect::<Vec<_>>()
@@ -211,7 +204,7 @@ fn handshakes_from_unproven_addresses_cannot_use_up_a_connection_limit() {
     let per_core = QuicSettings { max_connections: 8, ..settings() };
     let per_address = QuicSettings { max_connections_per_ip: Some(8), ..settings() };
     for server in [per_core, per_address] {
-        let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+        let mut pair = Pair::with_server(server);
         // Another machine sends first packets under the client's IP address and never sees a reply.
         let other = QuicSettings { seed: Some([9; 32]), ..settings() };
         let other = Quic::new(other, None, pair.server.quic.zero).unwrap();

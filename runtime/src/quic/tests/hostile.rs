@@ -14,8 +14,7 @@ fn inject(pair: &mut Pair, bytes: &[u8]) {
 
 /// The connection still carries bytes.
 fn works(pair: &mut Pair, ours: ConnKey, theirs: ConnKey) {
-    let stream = pair.client.quic.open_uni(ours).expect("the connection is alive");
-    pair.client.quic.write(ours, stream, &mut Bytes::from_static(b"alive"));
+    let stream = pair.client.send(ours, Bytes::from_static(b"alive"));
     pair.client.quic.finish(ours, stream);
     let mut got = Vec::new();
     pair.wait(30 * SECOND, |pair| {
@@ -74,46 +73,38 @@ fn datagrams_played_back_later_change_nothing() {
     let mut pair = Pair::new();
     pair.trace = Some(Vec::new());
     let (ours, theirs) = pair.connected();
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut pattern(1, 50_000));
+    let stream = pair.client.send(ours, pattern(1, 50_000));
     pair.run_for(SECOND);
     let trace = pair.trace.take().unwrap();
     for (_, _, datagram) in trace.iter().chain(trace.iter().rev()) {
         inject(&mut pair, datagram);
     }
     works(&mut pair, ours, theirs);
-    let mut got = Vec::new();
-    pair.server.read_all(theirs, stream, &mut got);
-    assert!(got == pattern(1, 50_000), "each byte once");
+    assert!(pair.server.received(theirs, stream) == pattern(1, 50_000), "each byte once");
 }
 
 #[test]
 fn a_flood_of_first_packets_is_bounded_and_forgotten() {
     let server = QuicSettings { max_connections: 50, retry_above_handshakes: 20, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(server);
     // Hellos from addresses that never answer.
-    let mut hellos = Vec::new();
     pair.trace = Some(Vec::new());
-    let (a, b) = (pair.client.addr, pair.server.addr);
-    pair.net.cut(a, b);
+    pair.net.cut(pair.client.addr, pair.server.addr);
     for _ in 0..300 {
         pair.connect(&[]);
     }
     pair.settle();
-    for (_, _, datagram) in pair.trace.take().unwrap() {
-        hellos.push(datagram);
-    }
+    let hellos = pair.trace.take().unwrap();
     assert!(hellos.len() >= 300);
     let now = pair.now();
-    for (number, hello) in hellos.iter().enumerate() {
+    for (number, (_, _, hello)) in hellos.iter().enumerate() {
         let from = SocketAddr::from(([192, 0, 2, 1], 1_000 + number as u16));
         pair.server.quic.handle_datagram(now, from, None, None, BytesMut::from(&hello[..]));
     }
-    let used = |node: &Node| node.quic.slots.iter().filter(|slot| slot.is_some()).count();
-    assert_eq!(used(&pair.server), 20, "the others must prove their address first");
+    assert_eq!(pair.server.used_slots(), 20, "the others must prove their address first");
     assert_eq!(pair.server.quic.refused().retried, 300 - 20);
     pair.run_for(60 * SECOND);
-    assert_eq!(used(&pair.server), 0, "handshakes nobody finishes time out");
+    assert_eq!(pair.server.used_slots(), 0, "handshakes nobody finishes time out");
     assert_eq!(pair.server.take_events(), []);
 }
 

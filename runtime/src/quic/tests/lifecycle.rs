@@ -28,11 +28,9 @@ fn a_close_reaches_the_peer_with_code_and_reason_and_is_the_last_event() {
 fn bytes_that_came_before_a_close_can_still_be_read() {
     let mut pair = Pair::new();
     let (ours, theirs) = pair.connected();
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut Bytes::from_static(b"last words"));
+    let stream = pair.client.send(ours, Bytes::from_static(b"last words"));
     pair.settle();
-    let now = pair.now();
-    pair.client.quic.close(now, ours, code(0), Bytes::new());
+    pair.client.quic.close(pair.clock, ours, code(0), Bytes::new());
     pair.settle();
     // Both arrive together; the events are taken one by one.
     let at = pair.net.next_delivery().unwrap();
@@ -63,8 +61,7 @@ fn no_event_follows_a_close_whatever_still_arrives() {
         pair.client.quic.write(ours, stream, &mut pattern(1, 20_000));
     }
     pair.run_for(3 * MS);
-    let now = pair.now();
-    pair.server.quic.close(now, theirs, code(1), Bytes::new());
+    pair.server.quic.close(pair.clock, theirs, code(1), Bytes::new());
     pair.run_for(60 * SECOND);
     let events = pair.server.take_events();
     let closes = events.iter().filter(|(_, event)| matches!(event, QuicEvent::Closed { .. })).count();
@@ -126,8 +123,7 @@ fn keep_alives_hold_a_silent_connection() {
 #[test]
 fn a_connection_to_nobody_ends_by_its_timeout() {
     let mut pair = Pair::new();
-    let (a, b) = (pair.client.addr, pair.server.addr);
-    pair.net.cut(a, b);
+    pair.net.cut(pair.client.addr, pair.server.addr);
     let ours = pair.connect(&[]);
     let closed = pair.wait(60 * SECOND, |pair| pair.client.closed());
     assert_eq!(closed, (ours, CloseReason::TimedOut));
@@ -138,8 +134,7 @@ fn a_connection_to_nobody_ends_by_its_timeout() {
 fn a_reused_slot_is_another_key() {
     let mut pair = Pair::new();
     let (old_ours, old_theirs) = pair.connected();
-    let now = pair.now();
-    pair.client.quic.close(now, old_ours, code(0), Bytes::new());
+    pair.client.quic.close(pair.clock, old_ours, code(0), Bytes::new());
     pair.run_for(10 * SECOND);
     pair.client.take_events();
     pair.server.take_events();
@@ -149,8 +144,7 @@ fn a_reused_slot_is_another_key() {
     assert_ne!(theirs, old_theirs);
     assert_eq!(pair.client.quic.open_uni(old_ours), None);
     assert_eq!(pair.client.quic.remote_address(old_ours), None);
-    let now = pair.now();
-    pair.client.quic.close(now, old_ours, code(0), Bytes::new());
+    pair.client.quic.close(pair.clock, old_ours, code(0), Bytes::new());
     assert!(pair.client.quic.open_uni(ours).is_some(), "the old key closed nothing");
 }
 
@@ -161,8 +155,7 @@ fn a_thousand_short_connections_leave_nothing_behind() {
         let mut keys: Vec<_> = (0..10).map(|_| pair.connect(&[])).collect();
         pair.wait(SECOND, |pair| {
             while let Some(key) = pair.client.connected() {
-                let now = pair.now();
-                pair.client.quic.close(now, key, code(round), Bytes::new());
+                pair.client.quic.close(pair.clock, key, code(round), Bytes::new());
                 keys.retain(|other| *other != key);
             }
             keys.is_empty().then_some(())
@@ -171,8 +164,7 @@ fn a_thousand_short_connections_leave_nothing_behind() {
     }
     pair.run_for(10 * SECOND);
     assert_eq!((pair.client.quic.connection_count(), pair.server.quic.connection_count()), (0, 0));
-    let used = |node: &Node| node.quic.slots.iter().filter(|slot| slot.is_some()).count();
-    assert_eq!((used(&pair.client), used(&pair.server)), (0, 0));
+    assert_eq!((pair.client.used_slots(), pair.server.used_slots()), (0, 0));
     assert!(pair.server.quic.slots.len() <= 20, "slots are reused: {}", pair.server.quic.slots.len());
     assert!(!pair.client.quic.has_work() && !pair.server.quic.has_work());
 }
@@ -184,8 +176,7 @@ fn a_restarted_server_resets_the_connections_it_forgot() {
     let restarted = QuicSettings { seed: Some([77; 32]), ..settings() };
     let tls = Some(pair.identity.server());
     pair.server.quic = Quic::new(restarted, tls, pair.server.quic.zero).unwrap();
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut pattern(1, 10_000));
+    pair.client.send(ours, pattern(1, 10_000));
     assert_eq!(pair.wait(SECOND, |pair| pair.client.closed()), (ours, CloseReason::Reset));
 }
 
@@ -197,10 +188,9 @@ fn a_close_reaches_the_peer_when_the_congestion_window_is_full() {
     let stream = pair.client.quic.open_bi(ours).unwrap();
     pair.client.quic.write(ours, stream, &mut pattern(1, 200_000));
     pair.settle();
-    let (now, code) = (pair.now(), VarInt::from_u32(7));
-    pair.client.quic.close(now, ours, code, Bytes::new());
+    pair.client.quic.close(pair.clock, ours, code(7), Bytes::new());
     let (_, reason) = pair.wait(60 * SECOND, |pair| pair.server.closed());
-    assert_eq!(reason, CloseReason::Peer { code, reason: Bytes::new() });
+    assert_eq!(reason, CloseReason::Peer { code: code(7), reason: Bytes::new() });
 }
 
 #[test]
@@ -209,10 +199,8 @@ fn a_connection_survives_a_new_client_address_while_a_probe_is_due() {
     let (ours, theirs) = pair.connected();
     pair.run_for(SECOND);
     pair.client.addr = SocketAddr::from(([10, 0, 0, 13], 40_000));
-    let down = pair.server.quic.open_uni(theirs).unwrap();
-    pair.server.quic.write(theirs, down, &mut Bytes::from_static(b"lost at first"));
-    let up = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, up, &mut Bytes::from_static(b"moved"));
+    let down = pair.server.send(theirs, Bytes::from_static(b"lost at first"));
+    let up = pair.client.send(ours, Bytes::from_static(b"moved"));
     pair.settle();
     // The server sees the new address before it handles the timer for its packet to the old one.
     let late = pair.now() + SECOND / 2;
@@ -223,8 +211,6 @@ fn a_connection_survives_a_new_client_address_while_a_probe_is_due() {
         }
     }
     pair.run_for(5 * SECOND);
-    let (mut at_client, mut at_server) = (Vec::new(), Vec::new());
-    pair.client.read_all(ours, down, &mut at_client);
-    pair.server.read_all(theirs, up, &mut at_server);
-    assert_eq!((&at_client[..], &at_server[..]), (&b"lost at first"[..], &b"moved"[..]));
+    assert_eq!(pair.client.received(ours, down), b"lost at first");
+    assert_eq!(pair.server.received(theirs, up), b"moved");
 }

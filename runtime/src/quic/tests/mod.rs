@@ -106,8 +106,13 @@ impl Node {
         Some(found)
     }
 
+    /// Takes the first event that equals `wanted`, and returns its connection.
+    pub(super) fn saw(&mut self, wanted: QuicEvent) -> Option<ConnKey> {
+        self.find(|key, event| (*event == wanted).then_some(key))
+    }
+
     pub(super) fn connected(&mut self) -> Option<ConnKey> {
-        self.find(|key, event| (*event == QuicEvent::Connected).then_some(key))
+        self.saw(QuicEvent::Connected)
     }
 
     pub(super) fn closed(&mut self) -> Option<(ConnKey, CloseReason)> {
@@ -124,6 +129,13 @@ impl Node {
         })
     }
 
+    /// Opens a unidirectional stream and writes as much of `bytes` as it accepts.
+    pub(super) fn send(&mut self, key: ConnKey, mut bytes: Bytes) -> StreamId {
+        let stream = self.quic.open_uni(key).expect("the connection is alive");
+        self.quic.write(key, stream, &mut bytes);
+        stream
+    }
+
     /// Reads all available data of a stream, and reports its end if that was reached.
     pub(super) fn read_all(
         &mut self,
@@ -137,6 +149,16 @@ impl Node {
             out.extend_from_slice(&chunk);
         }
         end.filter(|end| *end != ReadOutcome::Blocked)
+    }
+
+    pub(super) fn received(&mut self, key: ConnKey, stream: StreamId) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.read_all(key, stream, &mut bytes);
+        bytes
+    }
+
+    pub(super) fn used_slots(&self) -> usize {
+        self.quic.slots.iter().filter(|slot| slot.is_some()).count()
     }
 }
 
@@ -153,7 +175,11 @@ pub(super) struct Pair {
 
 impl Pair {
     pub(super) fn new() -> Pair {
-        Pair::with(settings(), settings(), 1, Faults::none(MS))
+        Pair::with_server(settings())
+    }
+
+    pub(super) fn with_server(server: QuicSettings) -> Pair {
+        Pair::with(settings(), server, 1, Faults::none(MS))
     }
 
     pub(super) fn with(client: QuicSettings, server: QuicSettings, seed: u64, faults: Faults) -> Pair {

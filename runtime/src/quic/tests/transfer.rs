@@ -51,8 +51,7 @@ fn a_rough_network_delays_but_changes_nothing() {
 
 #[test]
 fn a_thousand_streams_arrive_each_with_its_own_bytes() {
-    let server = QuicSettings { conn_window_before_auth: 1 << 20, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { conn_window_before_auth: 1 << 20, ..settings() });
     let (ours, theirs) = pair.connected();
     let mut sent = std::collections::HashMap::new();
     for number in 0..1_000u64 {
@@ -88,8 +87,7 @@ fn a_thousand_streams_arrive_each_with_its_own_bytes() {
 
 #[test]
 fn more_streams_than_allowed_wait_for_those_that_end() {
-    let server = QuicSettings { max_uni_streams: 2, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { max_uni_streams: 2, ..settings() });
     let (ours, theirs) = pair.connected();
     let first = pair.client.quic.open_uni(ours).unwrap();
     assert!(pair.client.quic.open_uni(ours).is_some());
@@ -100,16 +98,14 @@ fn more_streams_than_allowed_wait_for_those_that_end() {
         let opened = pair.server.opened()?;
         (pair.server.read_all(theirs, opened, &mut Vec::new()) == Some(ReadOutcome::Finished)).then_some(())
     });
-    pair.wait(SECOND, |pair| {
-        pair.client.find(|_, event| (*event == QuicEvent::StreamsAvailable { dir: Dir::Uni }).then_some(()))
-    });
+    pair.wait(SECOND, |pair| pair.client.saw(QuicEvent::StreamsAvailable { dir: Dir::Uni }));
     assert!(pair.client.quic.open_uni(ours).is_some());
 }
 
 #[test]
 fn an_unread_stream_holds_its_own_window_and_blocks_no_other() {
     let server = QuicSettings { stream_window: 64 << 10, conn_window_before_auth: 256 << 10, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(server);
     let (ours, theirs) = pair.connected();
     let unread = pair.client.quic.open_uni(ours).unwrap();
     let outcome = pair.client.quic.write(ours, unread, &mut pattern(1, 1 << 20));
@@ -124,15 +120,12 @@ fn an_unread_stream_holds_its_own_window_and_blocks_no_other() {
     });
     assert!(got == pattern(2, 1 << 20));
     // What the unread stream holds is still there, in order.
-    let mut held = Vec::new();
-    pair.server.read_all(theirs, unread, &mut held);
-    assert!(held == pattern(1, 1 << 20)[..64 << 10]);
+    assert!(pair.server.received(theirs, unread) == pattern(1, 1 << 20)[..64 << 10]);
 }
 
 #[test]
 fn a_connection_window_that_is_full_opens_when_raised() {
-    let server = QuicSettings { conn_window_before_auth: 10_000, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { conn_window_before_auth: 10_000, ..settings() });
     let (ours, theirs) = pair.connected();
     let stream = pair.client.quic.open_uni(ours).unwrap();
     let mut left = pattern(1, 100_000);
@@ -141,9 +134,7 @@ fn a_connection_window_that_is_full_opens_when_raised() {
     pair.run_for(SECOND);
     pair.client.take_events();
     pair.server.quic.set_receive_window(theirs, 1 << 20);
-    pair.wait(SECOND, |pair| {
-        pair.client.find(|_, event| (*event == QuicEvent::Writable { stream }).then_some(()))
-    });
+    pair.wait(SECOND, |pair| pair.client.saw(QuicEvent::Writable { stream }));
     let outcome = pair.client.quic.write(ours, stream, &mut left);
     assert_eq!(outcome, WriteOutcome { written: 90_000, state: WriteState::All });
 }
@@ -177,16 +168,14 @@ fn readable_is_said_once_until_a_read_was_blocked() {
 
 #[test]
 fn a_stream_the_reader_stops_is_reset_with_its_code_and_returns_its_credit() {
-    let server = QuicSettings { conn_window_before_auth: 100_000, ..settings() };
-    let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
+    let mut pair = Pair::with_server(QuicSettings { conn_window_before_auth: 100_000, ..settings() });
     let (ours, theirs) = pair.connected();
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut pattern(1, 200_000));
+    let stream = pair.client.send(ours, pattern(1, 200_000));
     pair.wait(SECOND, |pair| pair.server.opened());
     assert!(pair.server.quic.stop_sending(theirs, stream, VarInt::from_u32(7)));
     assert_eq!(pair.server.quic.read(theirs, stream, 10), ReadOutcome::Gone);
     let stopped = QuicEvent::Stopped { stream, code: VarInt::from_u32(7) };
-    pair.wait(SECOND, |pair| pair.client.find(|_, event| (*event == stopped).then_some(())));
+    pair.wait(SECOND, |pair| pair.client.saw(stopped.clone()));
     let outcome = pair.client.quic.write(ours, stream, &mut pattern(1, 10));
     assert_eq!((outcome.written, outcome.state), (0, WriteState::Stopped(VarInt::from_u32(7))));
     pair.run_for(SECOND);
@@ -200,8 +189,7 @@ fn a_stream_the_reader_stops_is_reset_with_its_code_and_returns_its_credit() {
 fn a_reset_stream_returns_its_code_to_the_reader_once() {
     let mut pair = Pair::new();
     let (ours, theirs) = pair.connected();
-    let stream = pair.client.quic.open_uni(ours).unwrap();
-    pair.client.quic.write(ours, stream, &mut Bytes::from_static(b"half"));
+    let stream = pair.client.send(ours, Bytes::from_static(b"half"));
     pair.wait(SECOND, |pair| pair.server.opened());
     assert!(pair.client.quic.reset(ours, stream, VarInt::from_u32(9)));
     assert!(!pair.client.quic.reset(ours, stream, VarInt::from_u32(9)), "already reset");
@@ -238,8 +226,7 @@ fn connections_share_a_small_batch_fairly() {
     // Path probes in flight use part of the window.
     pair.run_for(SECOND);
     for key in &conns {
-        let stream = pair.client.quic.open_uni(*key).unwrap();
-        pair.client.quic.write(*key, stream, &mut pattern(1, 200_000));
+        pair.client.send(*key, pattern(1, 200_000));
     }
     let mut batch = Transmits::new(1);
     let now = pair.now();

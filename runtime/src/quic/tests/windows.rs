@@ -24,13 +24,8 @@ fn pair(send_window_budget: u64, round_trip: Duration) -> Pair {
 
 fn download(pair: &mut Pair) -> Download {
     let (client, server) = pair.connected();
-    Download {
-        client,
-        server,
-        stream: pair.server.quic.open_uni(server).unwrap(),
-        is_read: true,
-        received: 0,
-    }
+    let stream = pair.server.quic.open_uni(server).unwrap();
+    Download { client, server, stream, is_read: true, received: 0 }
 }
 
 /// Runs for `time`, and returns what each download received in that time.
