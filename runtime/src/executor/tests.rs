@@ -7,9 +7,12 @@ use super::*;
 use crate::file::ring::CompletionSource;
 use crate::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 
+pub(super) fn loopback_socket() -> PortSocket {
+    let group = ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default());
+    group.expect("a free port").sockets.remove(0)
+}
+
 pub(super) fn core(spin: Duration) -> (CoreSpec, PortSocket) {
-    let group =
-        ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).expect("a free port");
     let spec = CoreSpec {
         index: 0,
         cpu: None,
@@ -19,7 +22,7 @@ pub(super) fn core(spin: Duration) -> (CoreSpec, PortSocket) {
         clock: Clock::start(),
         waker: CoreWaker::new(),
     };
-    (spec, group.sockets.into_iter().next().expect("one socket"))
+    (spec, loopback_socket())
 }
 
 /// Fake disks that are always busy, and have a completion whenever the socket has received a byte.

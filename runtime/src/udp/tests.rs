@@ -8,13 +8,20 @@ const V4: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const V6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 const ANY: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
+fn try_bind(address: SocketAddr, cores: u16) -> Result<ReusePortGroup, BindError> {
+    ReusePortGroup::bind(address, cores, BufferSizes::default())
+}
+
 fn bind(ip: IpAddr, cores: u16) -> ReusePortGroup {
-    ReusePortGroup::bind(SocketAddr::new(ip, 0), cores, BufferSizes::default()).expect("a free port")
+    try_bind(SocketAddr::new(ip, 0), cores).expect("a free port")
+}
+
+fn cores_of(group: ReusePortGroup) -> Vec<UdpIo> {
+    group.sockets.into_iter().map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES)).collect()
 }
 
 fn single(ip: IpAddr) -> UdpIo {
-    let group = bind(ip, 1);
-    UdpIo::new(group.sockets.into_iter().next().expect("one socket"), DEFAULT_PINNED_BYTES)
+    cores_of(bind(ip, 1)).remove(0)
 }
 
 fn families() -> Vec<IpAddr> {
@@ -59,8 +66,7 @@ fn a_datagram_lands_on_the_core_its_connection_id_names() {
         let group = bind(listen, CORES);
         assert_eq!(group.steering, Steering::Bpf);
         let to = SocketAddr::new(client, group.local_addr.port());
-        let mut cores: Vec<UdpIo> =
-            group.sockets.into_iter().map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES)).collect();
+        let mut cores = cores_of(group);
         for round in 0..3 {
             let sender = UdpSocket::bind((client, 0)).expect("a client port");
             for cid_byte in 0..=255u8 {
@@ -84,8 +90,7 @@ fn a_datagram_lands_on_the_core_its_connection_id_names() {
 fn a_core_that_ends_does_not_move_the_datagrams_of_the_others() {
     let group = bind(V4, 4);
     let to = group.local_addr;
-    let mut cores: Vec<UdpIo> =
-        group.sockets.into_iter().map(|socket| UdpIo::new(socket, DEFAULT_PINNED_BYTES)).collect();
+    let mut cores = cores_of(group);
     drop(cores.remove(0));
     let sender = UdpSocket::bind((V4, 0)).expect("a client port");
     for cid_byte in 0..=255u8 {
@@ -95,7 +100,7 @@ fn a_core_that_ends_does_not_move_the_datagrams_of_the_others() {
         assert!(receive(io, 64).iter().all(|datagram| datagram.data[1] % 4 == core));
     }
     drop(cores);
-    assert!(ReusePortGroup::bind(to, 1, BufferSizes::default()).is_ok(), "the last core frees the port");
+    assert!(try_bind(to, 1).is_ok(), "the last core frees the port");
 }
 
 #[test]
@@ -104,8 +109,7 @@ fn a_datagram_without_a_connection_id_goes_to_core_0() {
     let sender = UdpSocket::bind((V4, 0)).expect("a client port");
     sender.send_to(&[0x40], group.local_addr).expect("sent");
     sender.send_to(&[0xc0, 0, 0, 0, 1, 8], group.local_addr).expect("sent");
-    let mut first = UdpIo::new(group.sockets.into_iter().next().expect("core 0"), DEFAULT_PINNED_BYTES);
-    assert_eq!(receive(&mut first, 2).len(), 2);
+    assert_eq!(receive(&mut cores_of(group)[0], 2).len(), 2);
 }
 
 #[test]
@@ -185,18 +189,15 @@ fn a_port_somebody_has_is_an_error_that_names_it() {
     let group = bind(V4, 4);
     let taken = group.local_addr;
     for cores in [1, 4] {
-        match ReusePortGroup::bind(taken, cores, BufferSizes::default()) {
+        match try_bind(taken, cores) {
             Err(BindError::AddrInUse { ip, port }) => assert_eq!((ip, port), (V4, taken.port())),
             other => panic!("a shared group let somebody else in: {other:?}"),
         }
     }
     let single = bind(V4, 1);
-    assert!(matches!(
-        ReusePortGroup::bind(single.local_addr, 2, BufferSizes::default()),
-        Err(BindError::AddrInUse { .. })
-    ));
+    assert!(matches!(try_bind(single.local_addr, 2), Err(BindError::AddrInUse { .. })));
     drop(group);
-    assert!(ReusePortGroup::bind(taken, 4, BufferSizes::default()).is_ok(), "the port is free again");
+    assert!(try_bind(taken, 4).is_ok(), "the port is free again");
 }
 
 #[test]
@@ -207,7 +208,7 @@ fn a_port_that_is_about_to_be_released_is_waited_for() {
         std::thread::sleep(std::time::Duration::from_millis(10));
         drop(dying);
     });
-    ReusePortGroup::bind(address, 2, BufferSizes::default()).expect("the port is released");
+    try_bind(address, 2).expect("the port is released");
 }
 
 #[test]
@@ -216,10 +217,7 @@ fn a_sharing_socket_of_somebody_else_keeps_the_port_from_us() {
     foreign.set_reuse_port(true).expect("SO_REUSEPORT");
     foreign.bind(&SocketAddr::new(V4, 0).into()).expect("a free port");
     let taken = foreign.local_addr().expect("bound").as_socket().expect("IPv4");
-    assert!(matches!(
-        ReusePortGroup::bind(taken, 4, BufferSizes::default()),
-        Err(BindError::AddrInUse { .. })
-    ));
+    assert!(matches!(try_bind(taken, 4), Err(BindError::AddrInUse { .. })));
 }
 
 #[test]
@@ -242,10 +240,7 @@ fn without_steering_every_core_has_its_own_port() {
     assert_eq!(ports.len(), 3);
     let beyond = ReusePortGroup::bind_per_core(SocketAddr::new(V4, 65_534), 3, BufferSizes::default());
     assert!(matches!(beyond, Err(BindError::NoPorts { port: 65_534, cores: 3 })));
-    assert!(matches!(
-        ReusePortGroup::bind(SocketAddr::new(V4, 0), 0, BufferSizes::default()),
-        Err(BindError::NoCores)
-    ));
+    assert!(matches!(try_bind(SocketAddr::new(V4, 0), 0), Err(BindError::NoCores)));
 }
 
 #[test]
@@ -327,9 +322,7 @@ fn a_receive_stops_near_its_byte_limit() {
 
 #[test]
 fn datagrams_others_keep_stay_as_they_are_and_memory_stays_bounded() {
-    let group = bind(V4, 1);
-    let socket = group.sockets.into_iter().next().expect("one socket");
-    let mut to = UdpIo::new(socket, 2 * RECV_CHUNK_BYTES);
+    let mut to = UdpIo::new(bind(V4, 1).sockets.remove(0), 2 * RECV_CHUNK_BYTES);
     let mut from = single(V4);
     let mut kept = Vec::new();
     for round in 0..200usize {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use super::super::tests::core;
+use super::super::tests::{core, loopback_socket};
 use super::super::{CoreJoin, spawn_core};
 use super::*;
 use crate::tcp::{Flow, Streams, TcpEvent, bind};
-use crate::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup, Transmit};
+use crate::udp::{DEFAULT_PINNED_BYTES, Transmit};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SPINS: [Duration; 2] = [Duration::ZERO, Duration::from_micros(50)];
@@ -129,8 +129,7 @@ fn serve_turn(io: &mut CoreIo, client: &mut UdpIo, requests: usize, responses: u
 /// The core's system calls for 70 turns, each with the requests that `requests` gives for its number.
 fn system_calls(has_ring: bool, requests: fn(usize) -> usize, responses: usize) -> u64 {
     let (join, _) = start(Duration::ZERO, move |mut io| {
-        let mut group = ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).unwrap();
-        let mut client = UdpIo::new(group.sockets.remove(0), DEFAULT_PINNED_BYTES);
+        let mut client = UdpIo::new(loopback_socket(), DEFAULT_PINNED_BYTES);
         if !has_ring {
             abandon(&mut io);
         }
@@ -169,10 +168,9 @@ fn a_lone_request_takes_one_system_call_on_the_ring_and_three_without_it() {
 fn a_closed_port_ends_the_wait_and_costs_no_other_datagram() {
     let (join, _) = start(Duration::ZERO, |mut io| {
         let peer = || {
-            let mut group =
-                ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).unwrap();
-            group.sockets[0].queue_errors().unwrap();
-            UdpIo::new(group.sockets.remove(0), DEFAULT_PINNED_BYTES)
+            let socket = loopback_socket();
+            socket.queue_errors().unwrap();
+            UdpIo::new(socket, DEFAULT_PINNED_BYTES)
         };
         io.set_peer_udp(Some([peer(), peer()]));
         io.use_ring();
