@@ -26,15 +26,6 @@ fn stored(offset: u64) -> Reply {
     Reply::Stored { offset: Some(Offset(offset)) }
 }
 
-fn outcome(receipt: &mut Receipt) -> Option<Result<Published, PublishError>> {
-    let waker = std::task::Waker::noop();
-    let mut cx = std::task::Context::from_waker(waker);
-    match std::pin::Pin::new(receipt).poll(&mut cx) {
-        std::task::Poll::Ready(outcome) => Some(outcome),
-        std::task::Poll::Pending => None,
-    }
-}
-
 struct Rig {
     queue: PublishQueue,
     now: Instant,
@@ -60,6 +51,14 @@ impl Rig {
 
     fn acked(window: usize) -> Self {
         Self::new(true, BatchLimits::one_send_per_frame(), window)
+    }
+
+    /// A queue that has sent one frame for each record and awaits the replies.
+    fn in_flight(records: &[&str]) -> Self {
+        let mut rig = Self::acked(8);
+        rig.offer_all(records);
+        rig.send_whole();
+        rig
     }
 
     fn offer(&mut self, record: &str) {
@@ -107,7 +106,11 @@ impl Rig {
     }
 
     fn result(&mut self, index: usize) -> Option<Result<Published, PublishError>> {
-        outcome(&mut self.receipts[index])
+        let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+        match std::pin::Pin::new(&mut self.receipts[index]).poll(&mut cx) {
+            std::task::Poll::Ready(outcome) => Some(outcome),
+            std::task::Poll::Pending => None,
+        }
     }
 
     fn offer_all(&mut self, records: &[&str]) {
@@ -146,9 +149,7 @@ fn the_window_bounds_what_is_unanswered_and_a_response_makes_room() {
 
 #[test]
 fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
-    let mut rig = Rig::acked(8);
-    rig.offer_all(&["a", "b", "c"]);
-    rig.send_whole();
+    let mut rig = Rig::in_flight(&["a", "b", "c"]);
     rig.reply(1, refuse(ErrorCode::ShardUnavailable)).unwrap();
     rig.reply(2, stored(0)).unwrap();
     rig.reply(3, refuse(ErrorCode::NotLeader)).unwrap();
@@ -160,9 +161,7 @@ fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
 
 #[test]
 fn responses_must_match_the_oldest() {
-    let mut rig = Rig::acked(8);
-    rig.offer_all(&["a", "b"]);
-    rig.send_whole();
+    let mut rig = Rig::in_flight(&["a", "b"]);
     assert_eq!(rig.reply(2, stored(1)), Err(UnexpectedReply::NotOwed(RequestId(2))));
     rig.reply(1, stored(0)).unwrap();
     rig.reply(2, stored(1)).unwrap();
@@ -268,9 +267,7 @@ fn a_width_that_never_fits_is_given_up() {
 
 #[test]
 fn an_overloaded_broker_is_tried_again_after_the_time_it_named_and_given_up_in_the_end() {
-    let mut rig = Rig::acked(8);
-    rig.offer("a");
-    rig.send_whole();
+    let mut rig = Rig::in_flight(&["a"]);
     let wait = Duration::from_secs(2);
     let Reply::Refused(refusal) = refuse(ErrorCode::Overloaded) else { unreachable!() };
     let busy = || Reply::Refused(Refusal { retry_after: Some(wait), ..refusal.clone() });
@@ -287,9 +284,7 @@ fn an_overloaded_broker_is_tried_again_after_the_time_it_named_and_given_up_in_t
 
 #[test]
 fn a_refused_identity_is_presented_again_once() {
-    let mut rig = Rig::acked(8);
-    rig.offer("a");
-    rig.send_whole();
+    let mut rig = Rig::in_flight(&["a"]);
     rig.reply(1, refuse(ErrorCode::Unauthenticated)).unwrap();
     assert!(rig.queue.needs_relook());
     rig.reopen();
@@ -308,9 +303,7 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
         (ErrorCode::Storage, true),
     ];
     for (code, unknown) in cases {
-        let mut rig = Rig::acked(8);
-        rig.offer_all(&["a", "b"]);
-        rig.send_whole();
+        let mut rig = Rig::in_flight(&["a", "b"]);
         rig.reply(1, refuse(code.clone())).unwrap();
         let error = rig.error(0);
         assert_eq!((error.code(), error.is_outcome_unknown()), (Some(&code), unknown));
@@ -321,9 +314,7 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
 
 #[test]
 fn a_response_that_does_not_come_is_overdue_at_its_deadline() {
-    let mut rig = Rig::acked(8);
-    rig.offer("a");
-    rig.send_whole();
+    let mut rig = Rig::in_flight(&["a"]);
     let due = rig.queue.next_timeout().unwrap();
     assert_eq!(due, rig.now + Duration::from_secs(30));
     assert!(!rig.queue.is_overdue(due - Duration::from_nanos(1)));

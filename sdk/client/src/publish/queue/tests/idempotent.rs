@@ -21,6 +21,13 @@ impl Rig {
         rig
     }
 
+    fn idempotent_in_flight(records: &[&str]) -> Self {
+        let mut rig = Self::idempotent();
+        rig.offer_all(records);
+        rig.send_idempotent();
+        rig
+    }
+
     /// Starts every frame that may be sent, and has the transport take `whole` of them.
     fn send_idempotent_of(&mut self, whole: usize) -> Vec<Sent> {
         let mut sent = Vec::new();
@@ -104,9 +111,7 @@ fn no_more_frames_are_open_than_the_shard_remembers() {
 
 #[test]
 fn what_was_refused_for_now_and_what_came_behind_it_goes_again_in_order() {
-    let mut rig = Rig::idempotent();
-    rig.offer_all(&["a", "b", "c"]);
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a", "b", "c"]);
     rig.reply(1, refuse(ErrorCode::Overloaded)).unwrap();
     assert!(rig.send_idempotent().is_empty(), "nothing may pass what came back");
     rig.reply(2, gap(0)).unwrap();
@@ -119,9 +124,7 @@ fn what_was_refused_for_now_and_what_came_behind_it_goes_again_in_order() {
 #[test]
 fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     for code in [ErrorCode::QuorumTimeout, ErrorCode::Storage, ErrorCode::Unacknowledged] {
-        let mut rig = Rig::idempotent();
-        rig.offer_all(&["a", "b"]);
-        rig.send_idempotent();
+        let mut rig = Rig::idempotent_in_flight(&["a", "b"]);
         rig.reply(1, refuse(code.clone())).unwrap();
         rig.reply(2, stored(1)).unwrap();
         assert_eq!(rig.result(0), None, "{code}");
@@ -137,9 +140,7 @@ fn an_unknown_outcome_is_retried_with_the_same_sequence() {
 
 #[test]
 fn a_final_refusal_leaves_its_number_to_what_is_behind_it() {
-    let mut rig = Rig::idempotent();
-    rig.offer_all(&["a", "b", "c"]);
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a", "b", "c"]);
     rig.reply(1, stored(0)).unwrap();
     rig.reply(2, refuse(ErrorCode::LimitExceeded)).unwrap();
     let error = rig.error(1);
@@ -206,9 +207,7 @@ fn each_end_of_a_producer_is_typed_and_says_what_is_unknown() {
 
 #[test]
 fn responses_that_contradict_themselves_are_violations_and_change_nothing() {
-    let mut rig = Rig::idempotent();
-    rig.offer_all(&["a", "b"]);
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a", "b"]);
     rig.reply(1, stored(50)).unwrap();
     let contradiction = Err(UnexpectedReply::Contradiction(RequestId(2)));
     assert_eq!(rig.reply(2, stored(50)), contradiction, "an offset that is taken");
@@ -223,18 +222,14 @@ fn responses_that_contradict_themselves_are_violations_and_change_nothing() {
     assert_eq!(sequences(&rig.send_idempotent()), [(1, "b")]);
     rig.reply(1, stored(51)).unwrap();
     assert_eq!(rig.offset(1), 51);
-    let mut plain = Rig::acked(8);
-    plain.offer("a");
-    plain.send_whole();
+    let mut plain = Rig::in_flight(&["a"]);
     let handled = plain.reply(1, Reply::Ended(ProducerEnd::UnknownProducer));
     assert_eq!(handled, Err(UnexpectedReply::Contradiction(RequestId(1))), "there was no number");
 }
 
 #[test]
 fn a_stream_that_keeps_no_producers_gets_the_same_records_without_idempotence() {
-    let mut rig = Rig::idempotent();
-    rig.offer_all(&["a", "b"]);
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a", "b"]);
     rig.offer("c");
     rig.reply(1, not_durable()).unwrap();
     rig.reply(2, not_durable()).unwrap();
@@ -308,9 +303,7 @@ fn a_response_is_not_waited_for_beyond_the_deadline() {
 #[test]
 fn a_stream_that_a_starting_broker_does_not_know_yet_is_waited_for() {
     let gone = PublishError::Refused(crate::topology::unknown_name(felix_wire::client::ShardKind::Stream));
-    let mut rig = Rig::idempotent();
-    rig.offer("a");
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a"]);
     rig.queue.stream_lost("lost");
     rig.queue.stream_gone(rig.now, &gone, 0);
     rig.now += Duration::from_secs(29);
@@ -408,6 +401,13 @@ fn arbitrary_acks_and_losses_store_idempotent_sends_at_most_once_and_in_order() 
         let mut shard = Shard::default();
         let mut outstanding: VecDeque<Sent> = VecDeque::new();
         let (mut offered, mut producers) = (0, 100);
+        let mut reconnect = |rig: &mut Rig| {
+            if rig.queue.wants_producer() {
+                producers += 1;
+                rig.queue.start_producer(ProducerId(producers));
+            }
+            rig.reopen();
+        };
         let away = Error::lost("away");
         for step in 0..400 {
             // Finally, time passes until all retries have ended.
@@ -422,11 +422,7 @@ fn arbitrary_acks_and_losses_store_idempotent_sends_at_most_once_and_in_order() 
                     rig.queue.stream_lost("lost");
                     outstanding.clear();
                     rig.queue.cannot_send_or_wait(rig.now, &away, 0);
-                    if rig.queue.wants_producer() {
-                        producers += 1;
-                        rig.queue.start_producer(ProducerId(producers));
-                    }
-                    rig.reopen();
+                    reconnect(&mut rig);
                 }
                 _ => {
                     let whole = if random.below(8) == 0 { 1 } else { usize::MAX };
@@ -455,11 +451,7 @@ fn arbitrary_acks_and_losses_store_idempotent_sends_at_most_once_and_in_order() 
                         }
                     }
                     if rig.queue.needs_relook() {
-                        if rig.queue.wants_producer() {
-                            producers += 1;
-                            rig.queue.start_producer(ProducerId(producers));
-                        }
-                        rig.reopen();
+                        reconnect(&mut rig);
                     }
                 }
             }
@@ -497,9 +489,7 @@ fn a_frame_of_duplicates_passes_its_number_on_unless_a_later_frame_may_still_arr
             records: vec![Duplicate { index: 0, offset: Some(Offset(4)), earlier: None }],
         })
     };
-    let mut rig = Rig::idempotent();
-    rig.offer_all(&["a", "b", "c"]);
-    rig.send_idempotent();
+    let mut rig = Rig::idempotent_in_flight(&["a", "b", "c"]);
     for (request, reply) in [(1, duplicate()), (2, gap(0)), (3, gap(0))] {
         rig.reply(request, reply).unwrap();
     }
