@@ -33,6 +33,22 @@ fn clean() -> Take {
     Take::Deliver { duplicates: 0, gap: None }
 }
 
+fn after_gap(from: u64, to: u64) -> Take {
+    Take::Deliver { duplicates: 0, gap: Some(gap(Some(from), Some(to))) }
+}
+
+fn cursor_error(reason: CursorErrorReason, requested: u64, available: u64) -> SubscribeCursorError {
+    SubscribeCursorError { reason, requested: Offset(requested), available: Offset(available) }
+}
+
+/// A cursor that has read the first `count` records of its shard.
+fn after_reading(count: u32, boot: Option<u64>) -> Cursor {
+    let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
+    cursor.subscribed(&response(Some(0), boot));
+    cursor.timed(&frame(0, 0, count));
+    cursor
+}
+
 #[test]
 fn a_durable_subscription_goes_on_after_its_last_event() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
@@ -62,24 +78,17 @@ fn events_that_come_twice_are_handed_on_once() {
 
 #[test]
 fn declared_empty_offsets_are_no_gap() {
-    let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&response(Some(0), None));
-    cursor.timed(&frame(0, 0, 2));
+    let mut cursor = after_reading(2, None);
     assert_eq!(cursor.timed(&frame(5, 3, 1)), clean());
 }
 
 #[test]
 fn a_jump_on_a_log_is_reread_and_reported_if_it_persists() {
-    let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&response(Some(0), None));
-    cursor.timed(&frame(0, 0, 2));
+    let mut cursor = after_reading(2, None);
     assert_eq!(cursor.timed(&frame(7, 0, 1)), Take::ReadAgain);
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(2)));
     cursor.subscribed(&response(Some(2), None));
-    assert_eq!(
-        cursor.timed(&frame(4, 0, 1)),
-        Take::Deliver { duplicates: 0, gap: Some(gap(Some(2), Some(4))) }
-    );
+    assert_eq!(cursor.timed(&frame(4, 0, 1)), after_gap(2, 4));
     assert_eq!(cursor.timed(&frame(5, 0, 1)), clean());
 }
 
@@ -88,17 +97,12 @@ fn a_jump_in_memory_is_reported_at_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     cursor.subscribed(&response(None, Some(9)));
     assert_eq!(cursor.timed(&frame(100, 0, 1)), clean());
-    assert_eq!(
-        cursor.timed(&frame(105, 0, 2)),
-        Take::Deliver { duplicates: 0, gap: Some(gap(Some(101), Some(105))) }
-    );
+    assert_eq!(cursor.timed(&frame(105, 0, 2)), after_gap(101, 105));
 }
 
 #[test]
 fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
-    let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&response(Some(0), Some(1)));
-    cursor.timed(&frame(0, 0, 10));
+    let mut cursor = after_reading(10, Some(1));
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(10)));
     assert_eq!(cursor.subscribed(&response(Some(10), Some(1))), Joined::Read { gap: None });
@@ -114,15 +118,9 @@ fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
 
 #[test]
 fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
-    let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&response(Some(0), Some(1)));
-    cursor.timed(&frame(0, 0, 10));
+    let mut cursor = after_reading(10, Some(1));
     cursor.lost();
-    let too_old = SubscribeCursorError {
-        reason: CursorErrorReason::TooOld,
-        requested: Offset(10),
-        available: Offset(50),
-    };
+    let too_old = cursor_error(CursorErrorReason::TooOld, 10, 50);
     let requested_start = cursor.request();
     assert_eq!(cursor.missed(&too_old), Missed::Again);
     assert_eq!(cursor.missed_gap(requested_start), gap(Some(10), Some(50)));
@@ -130,11 +128,7 @@ fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
     cursor.subscribed(&response(Some(50), Some(1)));
     cursor.lost();
     let requested_start = cursor.request();
-    let ahead = SubscribeCursorError {
-        reason: CursorErrorReason::InFuture,
-        requested: Offset(50),
-        available: Offset(0),
-    };
+    let ahead = cursor_error(CursorErrorReason::InFuture, 50, 0);
     assert_eq!(cursor.missed(&ahead), Missed::Again);
     assert_eq!(cursor.missed_gap(requested_start), gap(Some(50), None));
     assert_eq!(cursor.request(), StartPosition::Earliest);
@@ -142,16 +136,10 @@ fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
 
 #[test]
 fn a_cursor_error_on_a_log_ends_the_shard() {
-    let error = SubscribeCursorError {
-        reason: CursorErrorReason::TooOld,
-        requested: Offset(1),
-        available: Offset(5),
-    };
+    let error = cursor_error(CursorErrorReason::TooOld, 1, 5);
     let mut cursor = Cursor::new(SHARD, StartPosition::Offset(Offset(1)));
     assert_eq!(cursor.missed(&error), Missed::Fail);
-    let mut resumed = Cursor::new(SHARD, StartPosition::Earliest);
-    resumed.subscribed(&response(Some(0), None));
-    resumed.timed(&frame(0, 0, 1));
+    let mut resumed = after_reading(1, None);
     assert_eq!(resumed.missed(&error), Missed::Fail);
 }
 
