@@ -16,6 +16,12 @@ fn written(message: &Message<'_>) -> String {
     String::from_utf8(out[HEADER_LEN..].to_vec()).expect("UTF-8")
 }
 
+fn assert_round_trip(text: &str) {
+    let message = decode(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+    assert!(!matches!(message, Message::Unknown(_)), "{text}");
+    assert_eq!(written(&message), text);
+}
+
 #[test]
 fn names_are_borrowed_from_the_payload() {
     let text = r#"{"type":"cache_watch","tenant_id":"t","namespace":"n","cache":"c","prefix":"p"}"#;
@@ -202,11 +208,7 @@ fn messages_about_members_are_written_as_the_page_says() {
         r#"{"type":"group_ack","tenant_id":"t","namespace":"n","stream":"s","shard":0,"group":"g","offset":1,"request_id":1,"lease":9,"count":64}"#
             .to_owned(),
     ];
-    for text in texts {
-        let message = decode(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        assert!(!matches!(message, Message::Unknown(_)), "{text}");
-        assert_eq!(written(&message), text);
-    }
+    texts.iter().for_each(|text| assert_round_trip(text));
 }
 
 #[test]
@@ -228,11 +230,7 @@ fn listings_are_written_as_the_page_says() {
             .to_owned(),
         r#"{"type":"key_list_page","keys":[],"request_id":1}"#.to_owned(),
     ];
-    for text in texts {
-        let message = decode(&text).unwrap_or_else(|error| panic!("{text}: {error}"));
-        assert!(!matches!(message, Message::Unknown(_)), "{text}");
-        assert_eq!(written(&message), text);
-    }
+    texts.iter().for_each(|text| assert_round_trip(text));
 }
 
 #[test]
@@ -261,16 +259,14 @@ fn operator_views_keep_every_member() {
         r#""replicas":[{"node_id":"b","role":"follower","next_offset":7,"lag":0,"fence":true,"state":"live","#,
         r#""halted":"diverged"}]},"request_id":1}"#
     );
-    let message = decode(text).expect("a view");
-    assert_eq!(written(&message), text);
+    assert_round_trip(text);
     let text = concat!(
         r#"{"type":"subscriptions_list_info","node_id":"a","subscriptions":[{"tenant_id":"t","namespace":"n","#,
         r#""stream":"s","shard":0,"subscriber_id":1,"subscription_id":2,"connection":3,"peer":"p","principal":"u","#,
         r#""policy":"block","depth":1,"capacity":2,"dropped":0,"position":4,"tail":5,"age_ms":6}],"next_cursor":"#,
         r#"{"tenant_id":"t","namespace":"n","stream":"s","shard":0,"subscriber_id":1},"request_id":1}"#
     );
-    let message = decode(text).expect("a list");
-    assert_eq!(written(&message), text);
+    assert_round_trip(text);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Binary messages: the vectors, rejection of malformed input, and the absence of needless copies.
 
 use crate::checks;
+use crate::vectors::{entries, text, unhex};
 
 use std::borrow::Cow;
 
@@ -35,15 +36,12 @@ impl Vector {
 
 fn vectors() -> Vec<Vector> {
     let file: Value = serde_json::from_str(include_str!("../vectors/binary-messages.json")).expect("JSON");
-    let entries = file["vectors"].as_array().expect("vectors");
-    assert_eq!(Some(entries.len() as u64), file["count"].as_u64());
-    let text = |entry: &Value, member: &str| entry[member].as_str().expect(member).to_owned();
     let vector = |entry: &Value| Vector {
-        name: text(entry, "name"),
-        json: text(entry, "payload_json"),
-        frame: hex::decode(text(entry, "frame_hex")).expect("hex").into(),
+        name: text(entry, "name").to_owned(),
+        json: text(entry, "payload_json").to_owned(),
+        frame: unhex(entry, "frame_hex").into(),
     };
-    entries.iter().map(vector).collect()
+    entries(&file).iter().map(vector).collect()
 }
 
 fn written(message: &Message<'_>) -> BytesMut {
@@ -71,7 +69,7 @@ fn put(value: Bytes) -> Message<'static> {
     })
 }
 
-fn record(offset: u64, payload: &[u8]) -> GroupRecord<'static> {
+pub fn record(offset: u64, payload: &[u8]) -> GroupRecord<'static> {
     GroupRecord {
         offset: Offset(offset),
         payload: Bytes::copy_from_slice(payload),
@@ -80,6 +78,10 @@ fn record(offset: u64, payload: &[u8]) -> GroupRecord<'static> {
         publisher: None,
         timestamp_micros: None,
     }
+}
+
+fn page(records: Vec<GroupRecord<'static>>) -> Message<'static> {
+    Message::GroupRecords(GroupRecords { annotated: false, records, request_id: RequestId(1) })
 }
 
 #[test]
@@ -212,9 +214,7 @@ fn requests_about_keys_are_read_by_those_before_them() {
             }
             _ => Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id }),
         };
-        let mut frame = BytesMut::new();
-        message.encode_frame_as(Form::Binary, &mut frame);
-        frame.freeze().slice(HEADER_LEN..)
+        payload_of(&message)
     };
     let mut heads = KeyHeads::default();
     let first = request(put, "c", "user:10", 1, b"one");
@@ -311,14 +311,9 @@ fn a_page_is_written_as_the_message_of_its_records() {
             timestamp_micros: times.then_some(entry.timestamp_micros),
             ..record(entry.offset.0, entry.payload)
         });
-        let request_id = RequestId(9);
-        let message = Message::GroupRecords(GroupRecords {
-            annotated: false,
-            records: of_message.collect(),
-            request_id,
-        });
+        let message = page(of_message.collect());
         let mut out = BytesMut::new();
-        encode_page((request_id, times), entries, &mut out);
+        encode_page((RequestId(1), times), entries, &mut out);
         assert_eq!(out, written(&message), "{records} records");
     }
 }
@@ -404,8 +399,6 @@ fn a_message_without_this_form_is_written_as_json() {
     };
     let with_publisher = GroupRecord { publisher: Some("p".into()), ..record(1, b"x") };
     let with_time = GroupRecord { timestamp_micros: Some(5), ..record(2, b"y") };
-    let page =
-        |records| Message::GroupRecords(GroupRecords { annotated: false, records, request_id: RequestId(1) });
     let messages = [
         Message::Topology,
         Message::CacheGet(get),
@@ -456,12 +449,7 @@ fn values_and_payloads_are_slices_of_the_frame_and_a_value_is_sent_as_it_is() {
     let Ok(Message::CachePut(read)) = Message::decode_binary(&payload) else { panic!("a put") };
     assert!(inside(&read.value) && matches!(read.key, Cow::Borrowed(_)));
 
-    let page = GroupRecords {
-        annotated: false,
-        records: vec![record(1, b"one"), record(2, b"two")],
-        request_id: RequestId(1),
-    };
-    let payload = payload_of(&Message::GroupRecords(page));
+    let payload = payload_of(&page(vec![record(1, b"one"), record(2, b"two")]));
     let inside = |part: &Bytes| payload.as_ptr_range().contains(&part.as_ptr());
     let Ok(Message::GroupRecords(read)) = Message::decode_binary(&payload) else { panic!("a page") };
     assert!(read.records.iter().all(|record| inside(&record.payload)));

@@ -1,16 +1,17 @@
 //! Mutations of the vectors through every decoder, on stable Rust and with a fixed seed.
 //! `FELIX_FUZZ_INPUTS` is how many inputs each target gets, `SEED` replays another run; a failure prints the input.
 
+use crate::binary_messages::record;
 use crate::checks;
+use crate::vectors::opt_unhex;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::BytesMut;
 use felix_wire::client::{
-    Entry, EventBatch, Form, GroupRecord, GroupRecords, Headers, Message, PublishHead, Records, annotated,
-    encode_publish,
+    Entry, EventBatch, Form, GroupRecords, Headers, Message, PublishHead, Records, annotated, encode_publish,
 };
-use felix_wire::id::{Offset, RequestId};
+use felix_wire::id::RequestId;
 use serde_json::Value;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -55,11 +56,8 @@ fn frames() -> Vec<Vec<u8>> {
     for file in files {
         let file: Value = serde_json::from_str(file).expect("a vector file is JSON");
         for entry in file["vectors"].as_array().expect("vectors") {
-            let hex_of =
-                |member: &str| entry[member].as_str().map(|digits| hex::decode(digits).expect("hex"));
-            frames.extend(
-                ["frame_hex", "stream_hex", "input_frame_hex", "input_hex"].into_iter().find_map(hex_of),
-            );
+            let members = ["frame_hex", "stream_hex", "input_frame_hex", "input_hex"];
+            frames.extend(members.into_iter().find_map(|member| opt_unhex(entry, member)));
         }
     }
     assert!(frames.len() > 200, "the vectors are there");
@@ -191,16 +189,8 @@ fn any_annotated_frame_is_refused_or_holds_valid_entries() {
         PublishHead { tenant: "t", namespace: "n", stream: "s", key: None, acked: None, producer: None };
     annotated::wrap(&mut publish, 0, |out| encode_publish(&head, [&payload[..]], out)).unwrap();
     annotated::wrap(&mut events, 0, |out| EventBatch::new(Records::from_entries([entry])).encode_frame(out));
-    let record = GroupRecord {
-        offset: Offset(1),
-        payload,
-        attempts: 1,
-        skipped_before: None,
-        publisher: None,
-        timestamp_micros: None,
-    };
     let message = Message::GroupRecords(GroupRecords {
-        records: vec![record],
+        records: vec![record(1, &payload)],
         annotated: true,
         request_id: RequestId(1),
     });
@@ -254,6 +244,7 @@ fn any_kafka_batch_is_refused_or_converted_in_bounded_memory() {
 #[test]
 fn any_compressed_frame_is_refused_or_holds_what_it_announces() {
     use felix_wire::compression::{Codec, Compressed};
+    use felix_wire::id::Offset;
 
     use crate::compression::{frame, records};
 

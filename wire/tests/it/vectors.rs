@@ -21,21 +21,21 @@ macro_rules! vectors {
     };
 }
 
-fn entries(file: &Value) -> &Vec<Value> {
+pub fn entries(file: &Value) -> &Vec<Value> {
     let entries = file["vectors"].as_array().expect("vectors");
     assert_eq!(Some(entries.len() as u64), file["count"].as_u64(), "the file says how many there are");
     entries
 }
 
-fn text<'v>(entry: &'v Value, member: &str) -> &'v str {
+pub fn text<'v>(entry: &'v Value, member: &str) -> &'v str {
     entry[member].as_str().unwrap_or_else(|| panic!("{member} of {entry}"))
 }
 
-fn unhex(entry: &Value, member: &str) -> Vec<u8> {
+pub fn unhex(entry: &Value, member: &str) -> Vec<u8> {
     hex::decode(text(entry, member)).expect("hex")
 }
 
-fn opt_unhex(entry: &Value, member: &str) -> Option<Vec<u8>> {
+pub fn opt_unhex(entry: &Value, member: &str) -> Option<Vec<u8>> {
     entry[member].as_str().map(|digits| hex::decode(digits).expect("hex"))
 }
 
