@@ -7,12 +7,12 @@ use felix_sdk::{Bytes, ErrorCode, KeyMapping, Offset, shard_for};
 use felix_wire::client::{
     CacheCondition, CacheConditionResult, CacheEvent, CacheOk, CacheValue, CacheWatch, CacheWatchLagged,
     CacheWatchStarted, CounterAdd, CounterValue, CursorErrorReason, EventStreamHello, Message,
-    PublishRefused, RefusalReason, ShardMoved, SubscribeCursorError,
+    PublishRefused, RefusalReason, SubscribeCursorError,
 };
-use felix_wire::id::{Generation, RequestId, Sequence, SubscriptionId};
+use felix_wire::id::{RequestId, Sequence, SubscriptionId};
 use quinn::SendStream;
 
-use super::session::{No, Outcome, Session, write};
+use super::session::{No, Outcome, Session, end_stream, write};
 use super::{Ending, Shared, State};
 
 /// A write.
@@ -49,6 +49,11 @@ pub struct Caches {
 impl Caches {
     pub fn new(shards: u32) -> Self {
         Self { known: true, shards, log: vec![Vec::new(); shards as usize], ..Self::default() }
+    }
+
+    /// A cache that does not exist is reported with no shards.
+    pub fn reported_shards(&self) -> u32 {
+        if self.known { self.shards } else { 0 }
     }
 
     pub fn shard(&self, key: &str) -> u32 {
@@ -286,29 +291,14 @@ async fn follow(
             next += 1;
             continue;
         }
-        if let Some((_, ending)) = ending {
-            let last = match ending {
-                Ending::Lagged => {
-                    Some(Message::CacheWatchLagged(CacheWatchLagged { resume_from: Offset(next) }))
-                }
-                Ending::Moved => Some(Message::ShardMoved(ShardMoved {
-                    subscription_id: id,
-                    resume_from: Some(Offset(next)),
-                    node_id: None,
-                    addr: None,
-                    generation: Generation(2),
-                })),
-                Ending::Error(code) => {
-                    let message = code.to_string();
-                    Some(Message::Error(felix_wire::client::Error::coded(code, message)))
-                }
-                _ => None,
-            };
-            if let Some(last) = last {
-                write(events, &last).await?;
+        match ending {
+            Some((_, Ending::Lagged)) => {
+                let lagged = CacheWatchLagged { resume_from: Offset(next) };
+                write(events, &Message::CacheWatchLagged(lagged)).await?;
+                return Ok(events.finish()?);
             }
-            events.finish()?;
-            return Ok(());
+            Some((_, ending)) => return end_stream(events, ending, id, next).await,
+            None => {}
         }
         tokio::select! {
             changed = changes.changed() => changed?,

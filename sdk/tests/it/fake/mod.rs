@@ -218,19 +218,22 @@ impl Shared {
         self.changed.subscribe()
     }
 
+    /// Waits until the condition is true or returns a value, however long that takes.
+    async fn until<T, O: Into<Observation<T>>>(&self, condition: impl Fn(&State) -> O) -> T {
+        let mut changes = self.changed();
+        loop {
+            changes.borrow_and_update();
+            if let Observation::Done(value) = condition(&self.lock()).into() {
+                return value;
+            }
+            changes.changed().await.expect("`self` holds a sender");
+        }
+    }
+
     /// Waits until the condition is true or returns a value, up to the test's deadline.
     pub async fn when<T, O: Into<Observation<T>>>(&self, what: &str, condition: impl Fn(&State) -> O) -> T {
-        let mut changes = self.changed.subscribe();
-        let wait = async {
-            loop {
-                changes.borrow_and_update();
-                if let Observation::Done(value) = condition(&self.lock()).into() {
-                    return value;
-                }
-                changes.changed().await.expect("the state lives as long as the test");
-            }
-        };
-        tokio::time::timeout(DEADLINE, wait).await.unwrap_or_else(|_| panic!("never happened: {what}"))
+        let found = tokio::time::timeout(DEADLINE, self.until(condition)).await;
+        found.unwrap_or_else(|_| panic!("never happened: {what}"))
     }
 }
 

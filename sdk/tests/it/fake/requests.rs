@@ -145,16 +145,7 @@ impl Session {
 
     /// Until requests are not held any more.
     pub async fn requests_released(&self) {
-        let mut changes = self.state.changed();
-        loop {
-            changes.borrow_and_update();
-            if !self.hold() {
-                return;
-            }
-            if changes.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
+        self.state.until(|s| !s.requests.held).await
     }
 
     pub async fn respond_to_held(

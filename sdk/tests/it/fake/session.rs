@@ -12,8 +12,8 @@ use felix_wire::client::group::status::{self, Body};
 use felix_wire::client::timed::{self, Run};
 use felix_wire::client::{
     AckCode, AckOutcome, AuthOk, BinaryPublish, Broker, CacheShardsView, CursorErrorReason, Error,
-    EventStreamHello, Extension, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused,
-    Records, RefusalReason, ShardKind, ShardMoved, ShardOwner, ShardOwnersView, StartPosition, StreamDeleted,
+    EventStreamHello, Extension, Form, Message, NotLeader, ProducerInitOk, PublishAck, Records,
+    RefusalReason, ShardKind, ShardMoved, ShardOwner, ShardOwnersView, StartPosition, StreamDeleted,
     StreamShardsView, Subscribe, SubscribeCursorError, Subscribed, SubscriptionLagged, TopologyView,
     encode_ok,
 };
@@ -25,6 +25,7 @@ use felix_wire::id::{Generation, ProducerId, RequestId, Sequence, ShardIndex, Su
 use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt};
 use serde_json::json;
 
+use super::caches::refused;
 use super::requests::{is_data, untag};
 use super::{AckTiming, Ending, SeenPublish, Shared, State, TENANT, Trick};
 
@@ -294,8 +295,7 @@ impl Session {
                     let s = self.state.lock();
                     let shards = match request.kind {
                         ShardKind::Stream => s.shards,
-                        ShardKind::Cache if s.caches.known => s.caches.shards,
-                        ShardKind::Cache => 0,
+                        ShardKind::Cache => s.caches.reported_shards(),
                     };
                     (0..shards).map(|shard| owner(&s, shard)).collect()
                 };
@@ -309,19 +309,16 @@ impl Session {
                 write(send, &Message::TopologyView(TopologyView { brokers })).await
             }
             Message::CacheShards(request) => {
-                let shards = {
-                    let s = self.state.lock();
-                    if s.caches.known { s.caches.shards } else { 0 }
-                };
+                let shards = self.state.lock().caches.reported_shards();
                 let view = CacheShardsView { shards, request_id: request.request_id };
                 write(send, &Message::CacheShardsView(view)).await
             }
             Message::ProducerInit(request) => {
-                let (inits, refused) = self.state.change(|s| {
+                let (inits, refusal) = self.state.change(|s| {
                     s.producer_inits += 1;
                     (s.producer_inits, s.refuse_producer.clone())
                 });
-                if let Some(code) = refused {
+                if let Some(code) = refusal {
                     return refuse(send, code).await;
                 }
                 // Ids use the whole range.
@@ -406,19 +403,10 @@ impl Session {
 
     /// Until acks are not held any more.
     async fn released(&self, owed: &[Owed]) {
-        let mut changes = self.state.changed.subscribe();
         let is_due = |s: &State| {
             s.ack_timing == AckTiming::Prompt && owed.iter().any(|ack| !s.stalled.contains(&ack.shard))
         };
-        loop {
-            changes.borrow_and_update();
-            if is_due(&self.state.lock()) {
-                return;
-            }
-            if changes.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
+        self.state.until(is_due).await
     }
 
     async fn subscribe(&self, request: Subscribe<'_>, send: &mut SendStream) -> Outcome<()> {
@@ -481,11 +469,7 @@ impl No {
     async fn say(self, request: RequestId, send: &mut SendStream) -> Outcome<()> {
         let (code, reason) = match self {
             No::Code(code, reason) => (code, reason),
-            No::Number(reason) => {
-                let message = Cow::Borrowed("no");
-                let refused = PublishRefused { request_id: request, reason, message };
-                return write(send, &Message::PublishRefused(refused)).await;
-            }
+            No::Number(reason) => return write(send, &refused(request, reason)).await,
         };
         let retry = code.default_retry();
         let message = Cow::Owned(code.to_string());
@@ -629,7 +613,13 @@ fn next_frame(s: &State, shard: u32, next: u64) -> Option<(Bytes, u64)> {
     })
 }
 
-async fn end_stream(events: &mut SendStream, ending: Ending, id: SubscriptionId, next: u64) -> Outcome<()> {
+/// Ends the event stream of a subscription or a watch, whose next offset is `next`.
+pub async fn end_stream(
+    events: &mut SendStream,
+    ending: Ending,
+    id: SubscriptionId,
+    next: u64,
+) -> Outcome<()> {
     let moved = |node_id: Option<String>, addr: Option<String>| {
         Message::ShardMoved(ShardMoved {
             subscription_id: id,
@@ -639,23 +629,18 @@ async fn end_stream(events: &mut SendStream, ending: Ending, id: SubscriptionId,
             generation: Generation(2),
         })
     };
-    let last = match ending {
-        Ending::Fin => None,
-        Ending::Moved => Some(moved(None, None)),
-        Ending::MovedTo { node_id, addr } => Some(moved(Some(node_id), Some(addr))),
-        Ending::Lagged => Some(Message::SubscriptionLagged(SubscriptionLagged {
-            subscription_id: id,
-            resume_from: Offset(next),
-        })),
-        Ending::Deleted => Some(Message::StreamDeleted(StreamDeleted { subscription_id: id })),
-        Ending::Error(code) => {
-            let message = code.to_string();
-            Some(Message::Error(Error::coded(code, message)))
+    match ending {
+        Ending::Fin => {}
+        Ending::Moved => write(events, &moved(None, None)).await?,
+        Ending::MovedTo { node_id, addr } => write(events, &moved(Some(node_id), Some(addr))).await?,
+        Ending::Lagged => {
+            let lagged = SubscriptionLagged { subscription_id: id, resume_from: Offset(next) };
+            write(events, &Message::SubscriptionLagged(lagged)).await?;
         }
-    };
-    if let Some(last) = last {
-        write(events, &last).await?;
+        Ending::Deleted => {
+            write(events, &Message::StreamDeleted(StreamDeleted { subscription_id: id })).await?
+        }
+        Ending::Error(code) => refuse(events, code).await?,
     }
-    events.finish()?;
-    Ok(())
+    Ok(events.finish()?)
 }
