@@ -2,7 +2,7 @@
 
 use std::io::{BufReader, Write};
 
-use crate::cli::rig::{Rig, ended, line, lines, rest};
+use crate::cli::rig::{Rig, ended, expect_line, line, lines, rest};
 use crate::cli::{Process, within};
 use crate::fake::{AckTiming, Trick};
 use felix_harness::Signal;
@@ -56,13 +56,10 @@ async fn pub_says_how_many_records_are_unknown_and_how_many_were_not_written() {
     let rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.tricks.push_back(Trick::StoreAndCut));
     let done = rig.pipe("pub s --batch 1 --no-idempotent", "a\n").await;
-    assert_eq!(done.status, 6, "{done:?}");
-    assert!(done.stderr.contains("0 of 1 records (1 may or may not have been written)"), "{done:?}");
+    done.fails(6, "0 of 1 records (1 may or may not have been written)");
     assert!(rig.broker.state.lock().publishes.iter().all(|publish| publish.number.is_none()));
     rig.broker.state.change(|s| s.tricks.push_back(Trick::Refuse(ErrorCode::Forbidden)));
-    let done = rig.pipe("pub s --batch 1", "b\n").await;
-    assert_eq!(done.status, 4, "{done:?}");
-    assert!(done.stderr.contains("0 of 1 records (1 not written)"), "{done:?}");
+    rig.pipe("pub s --batch 1", "b\n").await.fails(4, "0 of 1 records (1 not written)");
     assert_eq!(rig.log(), ["a"]);
 }
 
@@ -76,9 +73,7 @@ async fn pub_gives_up_a_broker_that_stays_away_when_its_time_is_over() {
     rig.broker.state.when("taken", |s| s.record_count() == 1).await;
     rig.broker.stop().await;
     drop(stdin);
-    let done = ended(child).await;
-    assert_eq!(done.status, 6, "{done:?}");
-    assert!(done.stderr.contains("0 of 1 records (1 may or may not have been written)"), "{done:?}");
+    ended(child).await.fails(6, "0 of 1 records (1 may or may not have been written)");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,11 +84,9 @@ async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
     let all = tokio::spawn(rest(child.stdout.take().unwrap()));
     let messages = BufReader::new(child.stderr.take().unwrap());
     let mut child = Process(child);
-    let (messages, reading) = line(messages).await;
-    assert!(reading.starts_with("reading `s`"), "{reading}");
+    let messages = expect_line(messages, "reading `s`").await;
     rig.broker.stop().await;
-    let (messages, away) = line(messages).await;
-    assert!(away.starts_with("the broker is unreachable"), "{away}");
+    let messages = expect_line(messages, "the broker is unreachable").await;
     rig.put(30..45);
     rig.broker.restart().await;
     let (messages, back) = line(messages).await;

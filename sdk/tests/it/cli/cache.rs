@@ -3,7 +3,7 @@
 use std::io::BufReader;
 
 use crate::cli::Process;
-use crate::cli::rig::{Rig, line, rest};
+use crate::cli::rig::{Rig, expect_line, rest};
 use crate::fake::requests::RequestTrick;
 use felix_sdk::ErrorCode;
 
@@ -64,24 +64,18 @@ async fn watch_prints_current_values_then_changes_and_goes_on_through_a_restart(
     let mut child = Process(rig.felix("cache watch c --prefix k --from current --count 4"));
     let out = BufReader::new(child.0.stdout.take().unwrap());
     let messages = BufReader::new(child.0.stderr.take().unwrap());
-    let (messages, first) = line(messages).await;
-    assert_eq!(first, "watching `c`, 1 shard(s)\n");
-    let (messages, second) = line(messages).await;
-    assert_eq!(second, "shard 0: 1 current value(s) first\n");
-    let (out, put) = line(out).await;
-    assert_eq!(put, "put\tk1\tone\n");
+    let messages = expect_line(messages, "watching `c`, 1 shard(s)\n").await;
+    let messages = expect_line(messages, "shard 0: 1 current value(s) first\n").await;
+    let out = expect_line(out, "put\tk1\tone\n").await;
     rig.broker.state.change(|s| s.caches.delete("k1"));
-    let (out, deleted) = line(out).await;
-    assert_eq!(deleted, "delete\tk1\n");
+    let out = expect_line(out, "delete\tk1\n").await;
     rig.broker.stop().await;
-    let (messages, away) = line(messages).await;
-    assert!(away.starts_with("shard 0: the broker is unreachable"), "{away}");
+    let messages = expect_line(messages, "shard 0: the broker is unreachable").await;
     rig.broker
         .state
         .change(|s| (s.caches.put("k2", "two"), s.caches.put("other", ""), s.caches.put("k3", "")));
     rig.broker.restart().await;
-    let (_messages, back) = line(messages).await;
-    assert!(back.starts_with("shard 0: the broker is back"), "{back}");
+    let _messages = expect_line(messages, "shard 0: the broker is back").await;
     assert_eq!(rest(out).await, "put\tk2\ttwo\nput\tk3\t\n");
     assert_eq!(child.status(), 0);
 }

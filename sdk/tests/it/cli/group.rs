@@ -45,7 +45,7 @@ fn groups_are_moved_polled_and_deleted() {
     assert_eq!(dev.run("group poll orders g --ack --wait 100ms --count 10").ok(), lines(5..15));
     assert_eq!(counts(&dev), [15, 0], "what was claimed and not printed is released");
     dev.run("group delete orders g").fails(2, "--yes");
-    dev.run("group delete orders g --yes").fails(0, "deleted");
+    dev.run("group delete orders g --yes").reports("deleted");
     assert_eq!(dev.run("group ls orders --output json").json(), json!([]));
     dev.run("group poll orders ''").fails(2, "1 to 255 bytes");
 }

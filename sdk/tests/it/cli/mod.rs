@@ -65,6 +65,12 @@ impl Done {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
+    /// Asserts that the command succeeded with a message containing `words`.
+    #[track_caller]
+    pub fn reports(self, words: &str) {
+        assert!(self.status == 0 && self.stderr.contains(words), "{self:?}");
+    }
+
     /// Asserts that the command failed with this status and a message containing `words`.
     #[track_caller]
     pub fn fails(self, status: i32, words: &str) {

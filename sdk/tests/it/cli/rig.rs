@@ -69,6 +69,13 @@ pub async fn line<R: Read + Send + 'static>(mut from: BufReader<R>) -> (BufReade
     within("a line", reading).await.unwrap()
 }
 
+/// Asserts that the next line of a pipe begins with `start`. A `start` that ends in a newline is the whole line.
+pub async fn expect_line<R: Read + Send + 'static>(from: BufReader<R>, start: &str) -> BufReader<R> {
+    let (from, text) = line(from).await;
+    assert!(text.starts_with(start), "expected {start:?}, found {text:?}");
+    from
+}
+
 /// Everything that is left in a pipe.
 pub async fn rest(from: impl Read + Send + 'static) -> String {
     within("the end of a pipe", tokio::task::spawn_blocking(|| read_to_string(from))).await.unwrap().unwrap()

@@ -137,8 +137,7 @@ fn a_stream_is_served_when_its_creation_returns() {
     let done = dev.run("stream create later --memory");
     let quick = dev.run("stream create later --memory --no-wait");
     cli::signal(broker, Signal::CONT);
-    assert!(done.stderr.contains("it may not be served yet: after 5 s no broker responded"), "{done:?}");
-    done.ok();
+    done.reports("it may not be served yet: after 5 s no broker responded");
     assert!(quick.stderr.contains("already exists") && !quick.stderr.contains("served"), "{quick:?}");
     dev.stop();
 }
@@ -326,10 +325,8 @@ fn the_demonstration_checks_every_byte_and_leaves_nothing_running() {
 fn nouns_and_verbs_have_the_statuses_that_scripts_expect() {
     let dev = Dev::start("");
     let create = "stream create parcels --shards 2 --memory";
-    let made = dev.run(create);
-    assert!(made.stderr.contains("created"), "{made:?}");
-    let again = dev.run(create);
-    assert!(again.status == 0 && again.stderr.contains("already exists"), "{again:?}");
+    dev.run(create).reports("created");
+    dev.run(create).reports("already exists");
     dev.run("stream create parcels --shards 3 --memory").fails(4, "different settings");
     dev.run("stream create 'or ders'").fails(4, "");
     dev.run("stream info nothing").fails(5, "there is no stream `nothing`");

@@ -19,8 +19,7 @@ fn described(place: &Place, group: &str, member: &str) -> u64 {
 #[test]
 fn values_have_ttls_and_conditions_and_survive_a_killed_broker() {
     let dev = Dev::start("");
-    let made = dev.run("cache create sessions --shards 3");
-    assert!(made.stderr.contains("created"), "{made:?}");
+    dev.run("cache create sessions --shards 3").reports("created");
     // The cache is usable at once, without retries.
     dev.run("cache put sessions k one").ok();
     dev.run("cache create sessions --shards 2").fails(4, "different settings");
@@ -122,11 +121,9 @@ fn records_of_a_group_are_acked_given_back_and_given_up_and_stay_so_over_a_kille
         json!({ "shard": 0, "offset": 1, "attempts": 2, "id": id, "claim": claim, "payload": "b" })
     );
     dev.run("group nack orders g 0/1/1").fails(4, "0/1: refused");
-    let held = dev.run("group extend orders g 0/1/2 --by 5m");
-    assert!(held.status == 0 && held.stderr.contains("held for 300000 ms"), "{held:?}");
+    dev.run("group extend orders g 0/1/2 --by 5m").reports("held for 300000 ms");
     dev.run("group ack orders g 0/1/2").ok();
-    let redriven = dev.run("group dead redrive orders g --all");
-    assert!(redriven.status == 0 && redriven.stderr.contains("1 queued for redelivery"), "{redriven:?}");
+    dev.run("group dead redrive orders g --all").reports("1 queued for redelivery");
     assert_eq!(dev.run(&format!("{poll} --ack --until-empty")).ok(), "c\n");
     let info = dev.json("group describe orders g");
     let finished = json!({ "shard": 0, "committed": 4, "tail": 4, "lag": 0, "in_flight": 0, "owed": 0,
