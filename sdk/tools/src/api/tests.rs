@@ -22,21 +22,11 @@ fn server(responses: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
         for (status, body) in responses {
             let (stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(&stream);
-            let mut first = String::new();
-            reader.read_line(&mut first).unwrap();
-            let mut length = 0;
-            loop {
-                let mut line = String::new();
-                reader.read_line(&mut line).unwrap();
-                if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-                    length = value.trim().parse().unwrap();
-                }
-                if line.trim().is_empty() {
-                    break;
-                }
-            }
-            reader.read_exact(&mut vec![0; length]).unwrap();
-            seen.push(first.trim().to_owned());
+            let head: Vec<String> =
+                reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+            reader.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).unwrap();
+            seen.push(head[0].clone());
             let body = body.to_string();
             let head = format!(
                 "HTTP/1.1 {status} x\r\nLocation: /login\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
