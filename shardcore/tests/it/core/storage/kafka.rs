@@ -91,6 +91,13 @@ impl Rig {
         Rig::over((TestBroker::new(Fsync::OnCommit), Vec::new()))
     }
 
+    /// A broker, and a client of it with all permissions.
+    fn connected() -> (Rig, usize) {
+        let mut rig = Rig::new();
+        let client = rig.client(ALL);
+        (rig, client)
+    }
+
     fn restart(self) -> Rig {
         Rig::over(self.broker.kill_and_recover(Fsync::OnCommit))
     }
@@ -383,8 +390,7 @@ fn a_group_of_another_protocol_type_needs_a_permission_on_all_streams() {
 
 #[test]
 fn a_broker_says_that_it_is_not_a_controller() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let error =
         |kind| rig.call(client, 1, &DescribeClusterRequest::default().with_endpoint_type(kind)).error_code;
     let expected =
@@ -395,8 +401,7 @@ fn a_broker_says_that_it_is_not_a_controller() {
 #[test]
 fn an_ambiguous_change_of_configs_is_refused() {
     use incremental_alter_configs_request::{AlterConfigsResource, AlterableConfig};
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let set = |value: Option<&str>| {
         let config = AlterableConfig::default().with_name(name("retention.ms")).with_value(value.map(name));
         AlterConfigsResource::default()

@@ -5,8 +5,8 @@ use felix_datapath::cluster::TopicSettings;
 use felix_wire::client::{Entry, Headers};
 use felix_wire::kafka::BatchWriter;
 
-use super::fetches::{batches, compressed_batch};
-use super::records::{batch, fetch, list_offsets, outcome, produce, stored};
+use super::fetches::{batches, compressed_batch, split_batches};
+use super::records::{batch, fetch, list_offsets, outcome, produce, stored, with_checksum};
 use super::*;
 
 const APPEND_TIME: (&str, &str) = ("message.timestamp.type", "LogAppendTime");
@@ -36,15 +36,8 @@ fn refusal(rig: &mut Rig, client: usize, version: i16, batch: Bytes) -> (Respons
 /// The attributes and the maximum timestamp of each batch.
 fn stamps(rig: &mut Rig, client: usize) -> Vec<(u16, i64)> {
     let response = rig.call(client, 12, &fetch(&[(0, 0)], 0).with_min_bytes(1 << 20));
-    let mut rest = response.responses[0].partitions[0].records.clone().unwrap();
-    let next = || {
-        rest.try_get_u64().ok()?;
-        let len = rest.get_u32() as usize;
-        let batch = rest.split_to(len);
-        assert_eq!((&batch[5..]).get_u32(), felix_logstore::checksum::extend(0, &batch[9..]));
-        Some(((&batch[9..]).get_u16(), (&batch[23..]).get_i64()))
-    };
-    std::iter::from_fn(next).collect()
+    let batches = split_batches(&response);
+    batches.iter().map(|(_, batch)| ((&batch[9..]).get_u16(), (&batch[23..]).get_i64())).collect()
 }
 
 #[test]
@@ -83,8 +76,7 @@ fn acks_fetches_and_searches_agree_on_the_append_time() {
 
 #[test]
 fn a_refusal_lists_exactly_the_invalid_records_or_none() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     configure(&mut rig, CleanupPolicy::Compact, &[]);
     let (keyless, mut delay) = (Entry::plain(b"v"), Vec::new());
     Headers::push(&mut delay, b"felix-delay", Some(b"soon"));
@@ -134,14 +126,11 @@ fn timestamps_must_lie_within_the_bounds_of_their_topic() {
 
 #[test]
 fn a_timestamp_before_1970_is_refused_unless_the_topic_ignores_it() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let at = |ms: i64| {
         let mut sent = batch(&[b"a"], None).to_vec();
         sent[27..35].copy_from_slice(&ms.to_be_bytes());
-        let checksum = felix_logstore::checksum::extend(0, &sent[21..]);
-        sent[17..21].copy_from_slice(&checksum.to_be_bytes());
-        Bytes::from(sent)
+        with_checksum(sent)
     };
     let outcomes = [-14_182_940_000, -2, -1, 0].map(|ms| stored(&mut rig, client, 0, at(ms)));
     let invalid = Err(ResponseError::InvalidTimestamp);
@@ -185,8 +174,7 @@ fn the_size_limit_applies_again_in_the_codec_of_the_topic() {
 
 #[test]
 fn a_topic_that_names_a_codec_converts_to_it_and_serves_no_other() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     rig.call(client, 3, &ApiVersionsRequest::default().with_client_software_name(name("librdkafka")));
     for (earlier, codec) in (0..).zip(["gzip", "snappy", "LZ4", "zstd"]) {
         configure(&mut rig, CleanupPolicy::Delete, &[("compression.type", codec)]);
@@ -204,8 +192,7 @@ fn a_topic_that_names_a_codec_converts_to_it_and_serves_no_other() {
 
 #[test]
 fn synonyms_show_the_default_that_a_config_overrides() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     configure(&mut rig, CleanupPolicy::Delete, &[APPEND_TIME]);
     let resource = describe_configs_request::DescribeConfigsResource::default()
         .with_resource_type(2)

@@ -2,7 +2,7 @@
 
 use felix_wire::compression::{Codec, Compressed};
 
-use super::records::{batch, fetch, offsets, stored};
+use super::records::{batch, fetch, offsets, stored, with_checksum};
 use super::*;
 
 const PLAIN: u8 = 0;
@@ -17,23 +17,27 @@ pub fn compressed_batch() -> Bytes {
 pub fn compress(plain: &[u8]) -> Bytes {
     let mut batch = [&plain[..61], &Compressed::new(Codec::Zstd, &plain[61..]).unwrap().bytes].concat();
     batch[22] = ZSTD;
-    let (len, checksum) = (batch.len() as u32 - 12, felix_logstore::checksum::extend(0, &batch[21..]));
+    let len = batch.len() as u32 - 12;
     batch[8..12].copy_from_slice(&len.to_be_bytes());
-    batch[17..21].copy_from_slice(&checksum.to_be_bytes());
-    batch.into()
+    with_checksum(batch)
 }
 
-/// The first offset, the codec and the record count of each batch of the first partition.
-pub fn batches(response: &FetchResponse) -> Vec<(u64, u8, u32)> {
+/// The first offset of each batch of the first partition, and the bytes after its length. Verifies the checksums.
+pub fn split_batches(response: &FetchResponse) -> Vec<(u64, Bytes)> {
     let mut rest = response.responses[0].partitions[0].records.clone().unwrap();
     let next = || {
         let base = rest.try_get_u64().ok()?;
         let len = rest.get_u32() as usize;
         let batch = rest.split_to(len);
         assert_eq!((&batch[5..]).get_u32(), felix_logstore::checksum::extend(0, &batch[9..]));
-        Some((base, batch[10], (&batch[45..]).get_u32()))
+        Some((base, batch))
     };
     std::iter::from_fn(next).collect()
+}
+
+/// The first offset, the codec and the record count of each batch of the first partition.
+pub fn batches(response: &FetchResponse) -> Vec<(u64, u8, u32)> {
+    split_batches(response).iter().map(|(base, batch)| (*base, batch[10], (&batch[45..]).get_u32())).collect()
 }
 
 fn trim(rig: &mut Rig, client: usize, before: i64) {
@@ -48,8 +52,7 @@ fn trim(rig: &mut Rig, client: usize, before: i64) {
 #[test]
 fn a_compressed_batch_is_fetched_whole_if_it_fits_and_the_client_may_have_it() {
     for uses_ring in [false, true] {
-        let mut rig = Rig::new();
-        let client = rig.client(ALL);
+        let (mut rig, client) = Rig::connected();
         if uses_ring {
             rig.call(client, 12, &fetch(&[(0, 0)], 0));
         }
@@ -141,8 +144,7 @@ fn a_standing_poll_hides_no_record_seek_or_error_and_ends_when_its_client_stops_
 
 #[test]
 fn a_retry_is_stored_once_although_its_first_copy_was_deleted() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let send = |rig: &mut Rig, sequence| stored(rig, client, 0, batch(&[b"a"], Some((7, 0, sequence))));
     for deleted in 1..=2 {
         assert_eq!([0, 1].map(|sequence| send(&mut rig, sequence)), [Ok(0), Ok(1)]);
@@ -153,8 +155,7 @@ fn a_retry_is_stored_once_although_its_first_copy_was_deleted() {
 
 #[test]
 fn a_fetch_that_a_frozen_broker_has_delayed_gets_an_error_that_consumers_retry() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     rig.send(client, 12, &fetch(&[(0, 0)], 500));
     // The request starts, but its probe has not reached the other core.
     rig.run(1);

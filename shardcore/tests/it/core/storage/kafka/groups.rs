@@ -100,6 +100,12 @@ fn cache(rig: &mut Rig, key: &'static str, value: Option<&'static str>) -> Reply
     reply
 }
 
+/// The document under a key of the groups cache.
+fn document(rig: &mut Rig, key: &'static str) -> String {
+    let Reply::Value { value: Some(value), .. } = cache(rig, key, None) else { panic!("{key} is missing") };
+    String::from_utf8(value.to_vec()).unwrap()
+}
+
 #[test]
 fn a_generation_and_its_offsets_survive_a_crash_without_a_rebalance() {
     let mut rig = Rig::new();
@@ -222,10 +228,8 @@ fn offsets_go_with_their_deleted_topic_but_outlast_one_that_is_only_missing() {
     cache(&mut rig, "sim/offsets/g", Some(STORED));
     let kept = |rig: &mut Rig, client| {
         assert_eq!(try_commit(rig, client, &commit("", -1, 5)), None);
-        let Reply::Value { value: Some(value), .. } = cache(rig, "sim/offsets/g", None) else {
-            panic!("no offsets")
-        };
-        ["sim/deleted", "sim/missing"].map(|stream| str::from_utf8(&value).unwrap().contains(stream))
+        let offsets = document(rig, "sim/offsets/g");
+        ["sim/deleted", "sim/missing"].map(|stream| offsets.contains(stream))
     };
     assert_eq!(kept(&mut rig, client), [true, true]);
     rig.change_cluster(|cluster| cluster.deleted_streams = Arc::new([7].into()));
@@ -276,8 +280,7 @@ fn a_group_needs_permission_on_all_of_its_topics() {
 
 #[test]
 fn a_replaced_coordinator_overwrites_nothing_and_a_recreated_topic_starts_without_offsets() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     assert_eq!(try_commit(&mut rig, client, &commit("", -1, 5)), None);
     cache(&mut rig, "sim/offsets/g", Some(r#"{"streams":{"sim/t":{"incarnation":1,"offsets":{"0":9}}}}"#));
     assert_eq!(try_commit(&mut rig, client, &commit("", -1, 6)), Some(ResponseError::NotCoordinator));
@@ -293,8 +296,7 @@ fn a_replaced_coordinator_overwrites_nothing_and_a_recreated_topic_starts_withou
 
 #[test]
 fn the_offsets_of_an_idle_group_expire_after_seven_days() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     assert_eq!(try_commit(&mut rig, client, &commit("", -1, 5)), None);
     for (hours, kept) in [(7 * 24 - 1, true), (2, false)] {
         rig.broker.now += Duration::from_secs(hours * 3_600);
@@ -309,8 +311,7 @@ fn the_offsets_of_an_idle_group_expire_after_seven_days() {
 fn the_golden_group_is_read_and_written_unchanged() {
     let (offsets, members) =
         include_str!("../../../../golden/kafka-group.txt").trim_end().split_once('\n').unwrap();
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let written =
         [cache(&mut rig, "sim/offsets/g", Some(offsets)), cache(&mut rig, "sim/members/g", Some(members))];
     assert_eq!(written, [Reply::Written, Reply::Written]);
@@ -323,10 +324,7 @@ fn the_golden_group_is_read_and_written_unchanged() {
     request.topics[0].partitions[0].committed_metadata = Some(name("note"));
     assert_eq!(try_commit(&mut rig, client, &request), None);
     for (key, golden) in [("sim/offsets/g", offsets), ("sim/members/g", members)] {
-        let Reply::Value { value: Some(value), .. } = cache(&mut rig, key, None) else {
-            panic!("{key} is missing")
-        };
-        assert_eq!(str::from_utf8(&value).unwrap(), golden.replace("i-1", &new.member_id));
+        assert_eq!(document(&mut rig, key), golden.replace("i-1", &new.member_id));
     }
 }
 
@@ -393,14 +391,12 @@ fn a_committed_leader_epoch_is_returned_with_its_offset_only() {
             rig.call(client, 9, &batched).groups[0].topics[0].partitions[0].committed_leader_epoch,
         ]
     };
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     commit_epoch(&mut rig, client, 5);
     assert_eq!(epochs(&mut rig, client), [5; 2]);
-    let Reply::Value { value: Some(value), .. } = cache(&mut rig, "sim/offsets/g", None) else { panic!() };
     let golden =
         r#"{"streams":{"sim/t":{"incarnation":1,"offsets":{"0":7}}},"leader_epochs":{"sim/t":{"0":5}}}"#;
-    assert_eq!(value, golden);
+    assert_eq!(document(&mut rig, "sim/offsets/g"), golden);
     let released: felix_control::KafkaOffsets = serde_json::from_str(golden).unwrap();
     assert_eq!(released.streams["sim/t"].offsets[&0], 7);
     let mut rig = rig.restart();

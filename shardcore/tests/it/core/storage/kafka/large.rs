@@ -52,8 +52,7 @@ fn the_parts_of_a_batch_have_consecutive_offsets_and_are_stored_once() {
 
 #[test]
 fn a_retry_appends_the_parts_that_a_failure_left_out() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     assert_eq!(stored(&mut rig, client, 1, many(PART, 0)), Ok(0));
     assert_eq!(stored(&mut rig, client, 1, many(PART + 1, 0)), Ok(0));
     assert_eq!(

@@ -138,8 +138,7 @@ fn the_newest_batch_ends_up_last_after_a_stall_that_outlasts_the_timeout() {
 
 #[test]
 fn a_lone_retry_and_a_leader_that_returns_later_keep_the_connection() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     rig.reroute(lose_leaders);
     for partition in [0, 1] {
         let refused = stored(&mut rig, client, partition, batch(&[b"a"], None));

@@ -18,9 +18,14 @@ pub fn batch(values: &[&[u8]], producer: Option<(i64, i16, i32)>) -> Bytes {
         batch[43..57].copy_from_slice(
             &[&id.to_be_bytes()[..], &epoch.to_be_bytes(), &sequence.to_be_bytes()].concat(),
         );
-        let checksum = felix_logstore::checksum::extend(0, &batch[21..]);
-        batch[17..21].copy_from_slice(&checksum.to_be_bytes());
     }
+    with_checksum(batch)
+}
+
+/// Corrects the checksum of a batch that was edited.
+pub fn with_checksum(mut batch: Vec<u8>) -> Bytes {
+    let checksum = felix_logstore::checksum::extend(0, &batch[21..]);
+    batch[17..21].copy_from_slice(&checksum.to_be_bytes());
     batch.into()
 }
 
@@ -77,8 +82,7 @@ pub fn offsets(response: &FetchResponse) -> Vec<Vec<i64>> {
 
 #[test]
 fn a_retry_gets_its_original_offset_even_after_a_crash() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let pair = |epoch, sequence| batch(&[b"a", b"b"], Some((7, epoch, sequence)));
     assert_eq!(stored(&mut rig, client, 0, pair(0, 2)), Err(ResponseError::NotLeaderOrFollower));
     for sequence in [0, 2, 0, 6, 4] {
@@ -105,8 +109,7 @@ fn a_retry_gets_its_original_offset_even_after_a_crash() {
 
 #[test]
 fn a_producer_continues_in_a_recreated_topic_from_its_oldest_unacknowledged_batch() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     let send = |rig: &mut Rig, sequence| stored(rig, client, 0, batch(&[b"a"], Some((7, 0, sequence))));
     assert_eq!([0, 1].map(|sequence| send(&mut rig, sequence)), [Ok(0), Ok(1)]);
     rig.incarnation += 1;
@@ -158,8 +161,7 @@ fn a_long_poll_ends_with_enough_records_or_at_its_deadline() {
 
 #[test]
 fn a_record_above_the_limits_is_returned_and_no_partition_starves() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     for partition in [0, 1] {
         stored(&mut rig, client, partition, batch(&[&[0; 9_000], &[0; 9_000]], None)).unwrap();
     }
@@ -172,8 +174,7 @@ fn a_record_above_the_limits_is_returned_and_no_partition_starves() {
 
 #[test]
 fn pipelined_requests_are_read_in_one_turn() {
-    let mut rig = Rig::new();
-    let client = rig.client(ALL);
+    let (mut rig, client) = Rig::connected();
     (0..5).for_each(|_| rig.send(client, 9, &produce(1, batch(&[&[0; 20_000]], None))));
     rig.run(1);
     assert!(rig.pipes.all[client].sent.is_empty());
