@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn node(id: &str) -> NodeFacts {
+pub(super) fn node(id: &str) -> NodeFacts {
     NodeFacts {
         node_id: id.into(),
         region: "local".into(),
@@ -23,7 +23,7 @@ fn nodes(count: usize) -> Vec<NodeFacts> {
     (0..count).map(|n| node(&format!("broker-{n}"))).collect()
 }
 
-fn shard(stream: &str, index: u32) -> ShardFacts {
+pub(super) fn shard(stream: &str, index: u32) -> ShardFacts {
     ShardFacts {
         key: AssignmentKey {
             tenant_id: "t".into(),

@@ -33,13 +33,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
 fn placement(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlacement {
     PlannedPlacement {
         core: None,
-        key: AssignmentKey {
-            tenant_id: "t".into(),
-            namespace: "n".into(),
-            kind: ResourceKind::Stream,
-            stream: "s".into(),
-            shard: 0,
-        },
+        key: crate::placement::tests::shard("s", 0).key,
         incarnation,
         leader: leader.into(),
         replicas: Vec::new(),

@@ -206,6 +206,12 @@ impl TestCluster {
         }
     }
 
+    /// Sends a storage report as the broker's current process, at the current time.
+    fn report_storage(&mut self, index: usize, storage: Storage) {
+        let storage = Storage { process: RandomId(self.brokers[index].process), at: self.now, ..storage };
+        self.supervisor.report_storage(&index.to_string(), storage);
+    }
+
     /// One round of reports and decisions. Checks the invariants of each decision.
     fn step(&mut self) -> Vec<Cause> {
         self.now += STEP;

@@ -67,13 +67,7 @@ fn a_copy_as_large_as_its_leader_has_bytes_left_while_it_is_behind() {
     cluster.brokers.iter_mut().for_each(|broker| (broker.bytes, broker.end) = (GB, 5_000));
     cluster.brokers[1] = Model { process: 1, replica: 1, in_sync: false, bytes: GB, ..Model::new(2) };
     let logs = [(FIRST, Logs { start: 4_000, ..Logs::default() })].into();
-    let storage = Storage {
-        process: RandomId(cluster.brokers[0].process),
-        at: cluster.now,
-        logs,
-        ..Storage::default()
-    };
-    cluster.supervisor.report_storage("0", storage);
+    cluster.report_storage(0, Storage { logs, ..Storage::default() });
     let left = [3_000, 4_750, 5_000].map(|end| {
         cluster.brokers[1].end = end;
         cluster.run(1);

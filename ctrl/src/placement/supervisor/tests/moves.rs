@@ -3,7 +3,7 @@
 use felix_control::MoveReason;
 
 use super::*;
-use crate::placement::{self, NodeFacts, ShardFacts, Standing};
+use crate::placement::{self, NodeFacts, ShardFacts};
 
 pub(super) const FIRST: ShardRef = ShardRef { incarnation: 0, index: 0 };
 
@@ -13,32 +13,23 @@ impl TestCluster {
         let mut cluster =
             TestCluster { supervisor: Supervisor::default(), brokers, now: Duration::ZERO, plans: true };
         let node = |(n, broker): (usize, &Model)| NodeFacts {
-            node_id: n.to_string(),
             region: broker.region.into(),
             zone: broker.zone.clone(),
-            standing: Standing::Eligible,
             shards_max: broker.max_shards,
-            shards_preferred: None,
             replicates: true,
-            just_started: false,
-            cores: 1,
-            bridged_from: Vec::new(),
-            full: false,
+            ..placement::tests::node(&n.to_string())
         };
         let mut nodes: Vec<NodeFacts> = cluster.brokers.iter().enumerate().map(node).collect();
         let mut shards = Vec::new();
         for (incarnation, (count, spec)) in (0..).zip(streams) {
             cluster.supervisor.specs.insert(incarnation, spec.clone());
             shards.extend((0..*count).map(|shard| ShardFacts {
-                key: from_value(json!({"tenant_id": "t", "namespace": "n", "stream": incarnation.to_string(), "shard": shard})).unwrap(),
                 incarnation,
                 replication_factor: spec.replicas as u32,
                 region: spec.region.clone(),
-                routing: None,
                 has_log: true,
                 wants_quorum: true,
-                storeless: Vec::new(),
-                placement: None,
+                ..placement::tests::shard(&incarnation.to_string(), shard)
             }));
         }
         let plan = placement::plan(&nodes, &shards);

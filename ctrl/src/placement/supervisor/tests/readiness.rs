@@ -14,14 +14,8 @@ impl TestCluster {
     /// Reports the same for all of a broker's shards, and 100 MiB of key memory.
     fn report_condition(&mut self, node: usize, size_bytes: u64, condition: ShardCondition) {
         let logs = Logs { size_bytes, condition, ..Logs::default() };
-        let storage = Storage {
-            process: RandomId(self.brokers[node].process),
-            at: self.now,
-            logs: self.supervisor.rows().map(|row| (row.shard_ref(), logs)).collect(),
-            key_bytes_max: 100 * MIB,
-            ..Storage::default()
-        };
-        self.supervisor.report_storage(&node.to_string(), storage);
+        let logs = self.supervisor.rows().map(|row| (row.shard_ref(), logs)).collect();
+        self.report_storage(node, Storage { logs, key_bytes_max: 100 * MIB, ..Storage::default() });
     }
 
     fn codes(&self) -> Vec<String> {

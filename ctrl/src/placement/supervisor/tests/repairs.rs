@@ -52,21 +52,16 @@ impl TestCluster {
 
     fn report_fault(&mut self, node: usize, kind: Option<StorageFault>, free_bytes: u64) {
         let (path, free_bytes) = ("/mnt/a".into(), Some(free_bytes));
-        let storage = Storage {
-            process: RandomId(self.brokers[node].process),
-            at: self.now,
-            volumes: vec![VolumeSample {
-                path,
-                free_bytes,
-                total_bytes: 500,
-                low_bytes: 10,
-                fault: kind,
-                ..VolumeSample::default()
-            }],
-            faults: kind.iter().map(|&kind| (FIRST, ShardFault { kind, volume: Some(0) })).collect(),
-            ..Storage::default()
+        let volume = VolumeSample {
+            path,
+            free_bytes,
+            total_bytes: 500,
+            low_bytes: 10,
+            fault: kind,
+            ..VolumeSample::default()
         };
-        self.supervisor.report_storage(&node.to_string(), storage);
+        let faults = kind.iter().map(|&kind| (FIRST, ShardFault { kind, volume: Some(0) })).collect();
+        self.report_storage(node, Storage { volumes: vec![volume], faults, ..Storage::default() });
     }
 }
 

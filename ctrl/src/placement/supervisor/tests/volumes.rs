@@ -23,8 +23,7 @@ fn full() -> VolumeSample {
 impl TestCluster {
     /// Reports these volumes for one broker. Its shards take turns on them.
     fn report_volumes(&mut self, node: usize, volumes: &[VolumeSample]) {
-        let process = RandomId(self.brokers[node].process);
-        let mut storage = Storage { process, at: self.now, volumes: volumes.to_vec(), ..Storage::default() };
+        let mut storage = Storage { volumes: volumes.to_vec(), ..Storage::default() };
         for shard in self.supervisor.rows().map(Assignment::shard_ref) {
             let volume = (shard.index as usize % volumes.len()) as u16;
             let fault =
@@ -32,7 +31,7 @@ impl TestCluster {
             storage.faults.extend(fault.map(|fault| (shard, fault)));
             storage.logs.insert(shard, Logs { volume, size_bytes: 10, ..Logs::default() });
         }
-        self.supervisor.report_storage(&node.to_string(), storage);
+        self.report_storage(node, storage);
     }
 
     /// Runs while the first brokers report these volumes, and returns the causes of the new terms.
@@ -138,13 +137,11 @@ fn named(volumes: &[VolumeSample]) -> Vec<VolumeSample> {
 /// The source and destination of each move that broker 0 would make, if its shards were on its first `used` volumes.
 fn planned(volumes: &[VolumeSample], used: u32, queue: &VolumeQueue) -> Vec<String> {
     let mut cluster = TestCluster::serving(3, 6);
-    let process = RandomId(cluster.brokers[0].process);
     let logs = |shard: ShardRef| {
         (shard, Logs { volume: (shard.index % used) as u16, size_bytes: 10 * GIB, ..Logs::default() })
     };
     let logs = cluster.supervisor.rows().map(Assignment::shard_ref).map(logs).collect();
-    let storage = Storage { process, at: cluster.now, volumes: named(volumes), logs, ..Storage::default() };
-    cluster.supervisor.report_storage("0", storage);
+    cluster.report_storage(0, Storage { volumes: named(volumes), logs, ..Storage::default() });
     let moves = cluster.supervisor.volume_moves("0", queue).into_iter();
     let mut moves: Vec<_> =
         moves.map(|view| format!("{}>{}", view.from, view.to.unwrap_or_default())).collect();
@@ -167,10 +164,8 @@ fn an_operators_move_outlasts_a_report_that_lacks_the_shards_log() {
     // The broker restarts, opens the log on its old volume, and then finishes the move.
     for (volume, left) in [(None, 1), (Some(0), 1), (Some(1), 0)] {
         let logs = volume.map(|volume| (FIRST, Logs { volume, ..Logs::default() })).into_iter().collect();
-        let (process, volumes) = (RandomId(cluster.brokers[0].process), named(&[sound(), sound()]));
-        cluster
-            .supervisor
-            .report_storage("0", Storage { process, at: cluster.now, volumes, logs, ..Storage::default() });
+        let volumes = named(&[sound(), sound()]);
+        cluster.report_storage(0, Storage { volumes, logs, ..Storage::default() });
         let next = cluster.supervisor.advance_volume_queue("0", &queue);
         assert_eq!(next.moves, queue.moves[..left], "{volume:?}");
         assert_eq!(cluster.supervisor.volume_moves("0", &next).len(), left);
