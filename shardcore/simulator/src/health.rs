@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use felix_control::storage::ShardFault;
 use felix_control::{
     self, BrokerReport, ClusterHealth, Definition, Finding, LoadReport, Node, Quorum, RandomId, Salted,
     ShardRef, ShardSample, Suspect,
@@ -37,14 +36,10 @@ static JUDGE: OnceLock<fn() -> Box<dyn Judge>> = OnceLock::new();
 /// otherwise reuse their unoptimized generics.
 pub trait Judge {
     fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<felix_control::Assignment>, now: Duration);
-    fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<Faults>, now: Duration);
-    /// Takes the whole measurement that the faults of the last `report` came from.
-    fn report_load(&mut self, _node_id: &str, _load: LoadReport, _now: Duration) {}
+    /// Takes a broker's report, and its measurement if one is complete.
+    fn report(&mut self, node_id: &str, report: BrokerReport, load: Option<LoadReport>, now: Duration);
     fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth;
 }
-
-/// The storage faults of one broker.
-pub type Faults = BTreeMap<ShardRef, ShardFault>;
 
 /// Has every later run checked by a new judge. Runs are the same without one.
 pub fn judge_health_with(new: fn() -> Box<dyn Judge>) {
@@ -202,11 +197,7 @@ impl HealthCheck {
             }
         });
         if let Some(judge) = &mut self.judge {
-            let time = now.saturating_since(Tick::ZERO);
-            let fault = |sample: &ShardSample| Some((sample.shard, sample.fault?));
-            let faults = load.as_ref().map(|load| load.shards.iter().filter_map(fault).collect());
-            judge.report(id.as_str(), report, faults, time);
-            load.into_iter().for_each(|load| judge.report_load(id.as_str(), load, time));
+            judge.report(id.as_str(), report, load, now.saturating_since(Tick::ZERO));
         }
     }
 

@@ -55,7 +55,7 @@ mod wall;
 mod watcher;
 mod world;
 
-pub use self::health::{Faults, Judge, judge_health_with};
+pub use self::health::{Judge, judge_health_with};
 pub use self::history::register;
 pub use plan::{Kind, Plan};
 pub use requests::repeats;

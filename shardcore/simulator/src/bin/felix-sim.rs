@@ -114,11 +114,9 @@ impl sim::Judge for ControlPlane {
         rows.into_iter().for_each(|row| self.0.set_row(row, now));
     }
 
-    fn report(&mut self, node_id: &str, report: BrokerReport, _: Option<sim::Faults>, at: Duration) {
+    fn report(&mut self, node_id: &str, report: BrokerReport, load: Option<LoadReport>, at: Duration) {
         self.0.report(node_id, report, at);
-    }
-
-    fn report_load(&mut self, node_id: &str, load: LoadReport, at: Duration) {
+        let Some(load) = load else { return };
         // Each simulated load report is complete, so the earlier ones are not needed.
         let mut loads = Loads::default();
         loads.report(&self.0, node_id, load, at);
