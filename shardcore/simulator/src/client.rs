@@ -132,7 +132,6 @@ pub struct Client {
     batch: Transmits,
     token: (u64, Arc<str>),
     renew_at: Option<Tick>,
-    auths: u64,
     /// When it has something to do, as of its last step.
     pub wake: Option<Tick>,
 }
@@ -195,7 +194,6 @@ impl Client {
             batch: Transmits::new(16),
             token: (0, Arc::from("")),
             renew_at: None,
-            auths: 0,
             wake: Some(Tick::ZERO),
         }
     }
@@ -332,11 +330,6 @@ impl Client {
         self.wires.get(&key).is_some_and(|w| w.ready && w.out.len() + w.front.len() < OUT_BYTES_MAX)
     }
 
-    /// Appends to what a stream sends.
-    pub(crate) fn out(&mut self, key: WireKey) -> Option<&mut BytesMut> {
-        self.wires.get_mut(&key).map(|w| &mut w.out)
-    }
-
     /// Whether everything it wrote was taken by QUIC.
     pub(crate) fn is_written(&self) -> bool {
         self.wires.values().all(|w| w.out.is_empty() && w.front.is_empty())
@@ -437,10 +430,7 @@ impl Client {
             }
         }
         self.readable.retain(|(c, _)| *c != conn);
-        let gone: Vec<WireKey> = self.wires.keys().filter(|(c, _)| *c == conn).copied().collect();
-        for key in gone {
-            self.wires.remove(&key);
-        }
+        self.wires.retain(|(c, _), _| *c != conn);
         for publisher in self.publishers.iter_mut().filter(|p| p.wire.is_some_and(|w| w.0 == conn)) {
             publisher.lost(around.model);
         }
@@ -571,7 +561,6 @@ impl Client {
         match message {
             Message::AuthOk(AuthOk { publish_window, bundle_window, cores, .. }) => {
                 wire.ready = true;
-                self.auths += 1;
                 if self.plan.ours != cores.is_some() {
                     return Err("cores are for those who ask".to_owned());
                 }
@@ -646,16 +635,14 @@ impl Client {
             Role::Watch(at) if self.watchers[at].state.is_requesting(key) => {
                 Err("no answer to a watch".to_owned())
             }
-            Role::Events(_) if watcher.is_some() => {
-                watcher.map_or(Ok(()), |at| self.watchers[at].finished(around))
-            }
             Role::Request(_) | Role::Watch(_) | Role::Renew | Role::Events(None) => Ok(()),
-            Role::Events(Some(id)) => {
-                match self.subscribers.iter_mut().find(|s| s.state.is_called(key.0, id)) {
-                    Some(_) => Err("an event stream ends without a last frame".to_owned()),
-                    None => Ok(()),
+            Role::Events(Some(id)) => match watcher {
+                Some(at) => self.watchers[at].finished(around),
+                None if self.subscribers.iter().any(|s| s.state.is_called(key.0, id)) => {
+                    Err("an event stream ends without a last frame".to_owned())
                 }
-            }
+                None => Ok(()),
+            },
         }
     }
 
@@ -703,8 +690,8 @@ impl Client {
             {
                 let shards = around.catalog.streams[self.publishers[at].plan.stream].shards.len() as u32;
                 let frame = self.publishers[at].frames(shards, around);
-                if let Some(out) = self.out(key) {
-                    joiner.push(frame, out);
+                if let Some(wire) = self.wires.get_mut(&key) {
+                    joiner.push(frame, &mut wire.out);
                 }
             }
         }
@@ -728,15 +715,14 @@ impl Client {
                 self.requesters[at].wants_request(around.now).filter(|key| self.has_room(*key))
             {
                 let frame = self.requesters[at].request(around);
-                if let Some(out) = self.out(key) {
-                    out.extend_from_slice(&frame);
+                if let Some(wire) = self.wires.get_mut(&key) {
+                    wire.out.extend_from_slice(&frame);
                 }
             }
         }
     }
 
     fn write(&mut self, around: &mut Surroundings<'_>) {
-        let mut gone = Vec::new();
         for (key, wire) in &mut self.wires {
             while !(wire.front.is_empty() && wire.out.is_empty()) {
                 if wire.front.is_empty() {
@@ -748,7 +734,7 @@ impl Client {
                     WriteState::Stopped(_) | WriteState::Gone => {
                         wire.front = Bytes::new();
                         wire.out.clear();
-                        gone.push(*key);
+                        around.trace.note(around.now, "stopped", [self.index as u64, key.1.index(), 0]);
                     }
                 }
             }
@@ -757,9 +743,6 @@ impl Client {
                 wire.fin = false;
                 wire.done = true;
             }
-        }
-        for key in gone {
-            around.trace.note(around.now, "stopped", [self.index as u64, key.1.index(), 0]);
         }
     }
 
