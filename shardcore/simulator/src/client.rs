@@ -155,6 +155,13 @@ pub struct Surroundings<'a> {
     pub excuses: &'a Excuses,
 }
 
+impl Surroundings<'_> {
+    /// Records an event in the trace.
+    pub(crate) fn note(&mut self, what: &'static str, numbers: [u64; 3]) {
+        self.trace.note(self.now, what, numbers);
+    }
+}
+
 impl Client {
     /// A client that has not dialed yet.
     pub fn new(index: usize, plan: &Plan, broker: Machine, rng: &mut SimRng) -> Client {
@@ -293,7 +300,7 @@ impl Client {
         let up = self.up();
         let conn = *up.get(around.rng.below(up.len() as u64) as usize)?;
         let key = self.open_on(conn, role, around)?;
-        around.trace.note(around.now, "opened", [self.index as u64, key.1.index(), role.number()]);
+        around.note("opened", [self.index as u64, key.1.index(), role.number()]);
         Some(key)
     }
 
@@ -421,7 +428,7 @@ impl Client {
     }
 
     fn lost(&mut self, conn: ConnKey, around: &mut Surroundings<'_>) {
-        around.trace.note(around.now, "connection lost", [self.index as u64, 0, 0]);
+        around.note("connection lost", [self.index as u64, 0, 0]);
         self.resets_unread.remove(&conn);
         let redial_at = if self.drained { Tick::MAX } else { around.now + REDIAL };
         for link in &mut self.links {
@@ -500,7 +507,7 @@ impl Client {
             let next = wire.reader.next().map_err(|error| format!("{key:?}: {error}"))?;
             let Some(frame) = next else { return Ok(()) };
             let kind = u64::from(frame.flags);
-            around.trace.note(around.now, "net frame", [self.index as u64, kind, frame.payload.len() as u64]);
+            around.note("net frame", [self.index as u64, kind, frame.payload.len() as u64]);
             if !wire.ready {
                 self.handle_auth_reply(key, &frame, around)?;
                 continue;
@@ -587,11 +594,7 @@ impl Client {
             }
             Message::Error(error) => {
                 let code = error.code.map(|c| c.name().into_owned()).unwrap_or_default();
-                around.trace.note(
-                    around.now,
-                    "auth refused",
-                    [self.index as u64, key.1.index(), wire.role.number()],
-                );
+                around.note("auth refused", [self.index as u64, key.1.index(), wire.role.number()]);
                 // It may have waited behind the connection's large frames until its token expired.
                 let now_s = UNIX_S + around.now.as_micros() / 1_000_000;
                 let ran_out = wire.expires_s <= now_s;
@@ -734,7 +737,7 @@ impl Client {
                     WriteState::Stopped(_) | WriteState::Gone => {
                         wire.front = Bytes::new();
                         wire.out.clear();
-                        around.trace.note(around.now, "stopped", [self.index as u64, key.1.index(), 0]);
+                        around.note("stopped", [self.index as u64, key.1.index(), 0]);
                     }
                 }
             }

@@ -236,8 +236,7 @@ impl Publisher {
                 self.request(shards, around)
             }
             Some(batch) => {
-                around.trace.note(
-                    around.now,
+                around.note(
                     "publish again",
                     [u64::from(batch.first.lane), u64::from(batch.shard.1), batch.sequence.0],
                 );
@@ -286,7 +285,7 @@ impl Publisher {
             lens.push(RECORD_HEAD + around.rng.below(payload_max) as usize);
         }
         let first = RecordId { lane: self.lane, seq: first.unwrap_or(0) };
-        around.trace.note(around.now, "publish", [u64::from(self.lane), u64::from(index), first.seq]);
+        around.note("publish", [u64::from(self.lane), u64::from(index), first.seq]);
         if let Some(idempotent) = &mut self.idempotent
             && let Some(producer) = idempotent.producer
         {
@@ -370,7 +369,7 @@ impl Publisher {
         around: &mut Surroundings<'_>,
     ) -> Result<(), String> {
         let ok = matches!(outcome, Outcome::Ok(_));
-        around.trace.note(around.now, "answer", [u64::from(self.lane), due.request_id, u64::from(ok)]);
+        around.note("answer", [u64::from(self.lane), due.request_id, u64::from(ok)]);
         let is_closed =
             self.idempotent.as_ref().is_some_and(|producer| producer.is_closed(due.shard, due.sequence));
         let outcome = if is_closed && !ok { Outcome::ShardsAdded } else { outcome };

@@ -200,11 +200,7 @@ impl Subscriber {
             held.filter = self.plan.filter;
             reader
         });
-        around.trace.note(
-            around.now,
-            "subscribed",
-            [reply.subscription_id.0, u64::from(shard.1), reader as u64],
-        );
+        around.note("subscribed", [reply.subscription_id.0, u64::from(shard.1), reader as u64]);
         self.live = reply.live_offset.map_or(0, |live| live.0);
         if let Some(start) = reply.start_offset
             && (known.is_some() || !around.excuses.durable)
@@ -232,11 +228,7 @@ impl Subscriber {
             return self.events(frame, around);
         }
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
-        around.trace.note(
-            around.now,
-            "last frame",
-            [self.state.id().unwrap_or(0), message.type_name().len() as u64, 0],
-        );
+        around.note("last frame", [self.state.id().unwrap_or(0), message.type_name().len() as u64, 0]);
         match message {
             Message::ShardMoved(moved) => self.moved(&moved, around),
             Message::StreamDeleted(_) if around.catalog.streams[self.plan.stream].was_deleted() => {
@@ -286,7 +278,7 @@ impl Subscriber {
                 offset: offset.0,
                 skipped: std::mem::take(&mut skipped),
             });
-            around.trace.note(around.now, "event", [reader as u64, u64::from(record.lane), record.seq]);
+            around.note("event", [reader as u64, u64::from(record.lane), record.seq]);
             around.model.deliver(around.now, reader, record, position)?;
         }
         Ok(())
@@ -312,7 +304,7 @@ impl Subscriber {
             if let Some(position) = position {
                 around.model.deliver_timed(reader, record, position, run.appended_ms)?;
             }
-            around.trace.note(around.now, "event", [reader as u64, u64::from(record.lane), record.seq]);
+            around.note("event", [reader as u64, u64::from(record.lane), record.seq]);
             around.model.deliver(around.now, reader, record, position)?;
             next = offset + 1;
         }

@@ -131,9 +131,8 @@ impl Watcher {
         known: Option<u64>,
         around: &mut Surroundings<'_>,
     ) -> Result<(), String> {
-        let watches = &mut around.histories.watches;
         let resume = started.resume_offset.0;
-        around.trace.note(around.now, "watching", [started.subscription_id.0, resume, 0]);
+        around.note("watching", [started.subscription_id.0, resume, 0]);
         let requested = self.from.or((self.plan.history && !self.plan.retained).then_some(0));
         let values = match (started.retained_count, started.resnapshot) {
             (Some(count), false) => Values::Counted(count),
@@ -147,6 +146,7 @@ impl Watcher {
         if values == Values::None && requested.is_some_and(|requested| requested != resume) {
             return Err(format!("{started:?} to one that begins at {requested:?}"));
         }
+        let watches = &mut around.histories.watches;
         watches.lagged += u64::from(values == Values::Instead);
         let same = known.is_some() && known == self.cache_incarnation;
         match self.run.filter(|_| same && self.from.is_some() && values == Values::None) {
@@ -189,7 +189,7 @@ impl Watcher {
             }
             other => return Err(format!("{} on the stream of a watch", other.type_name())),
         };
-        around.trace.note(around.now, "watch ends", [self.state.id().unwrap_or(0), ends_at.0, 0]);
+        around.note("watch ends", [self.state.id().unwrap_or(0), ends_at.0, 0]);
         if !around.histories.watches.ended_at(run, ends_at.0)? {
             self.run = None;
         }
@@ -207,7 +207,7 @@ impl Watcher {
         let key = event.key.strip_prefix('k').and_then(|number| number.parse().ok());
         let key = key.ok_or_else(|| format!("an event of the key {}", event.key))?;
         let put = event.value.as_ref().map(|value| put_of(key, value)).transpose()?;
-        around.trace.note(around.now, "change", [run as u64, u64::from(key), event.offset.0]);
+        around.note("change", [run as u64, u64::from(key), event.offset.0]);
         around.histories.watches.event(run, event.offset.0, Change { key, put })
     }
 

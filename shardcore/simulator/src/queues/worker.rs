@@ -96,7 +96,7 @@ impl Worker {
             self.handle_outcomes(&response, jobs, around)?;
         }
         if !self.run_tasks(jobs, around) || (self.process.killed_at..around.heal_at).contains(&now) {
-            around.trace.note(now, "worker crashes", [self.link.addr.port().into(), 0, 0]);
+            around.note("worker crashes", [self.link.addr.port().into(), 0, 0]);
             self.process.tasks.keys().for_each(|index| jobs.claims[*index].protected_until = Tick::ZERO);
             self.process = Process::new(now, around.rng);
             self.link.disconnect(now, now + around.rng.duration(MS * 500));
@@ -178,11 +178,7 @@ impl Worker {
         let (process, now) = (&mut self.process, around.now);
         for record in &page.records {
             let (index, offset, attempts) = (jobs.claims.len(), record.offset, record.attempts);
-            around.trace.note(
-                now,
-                "job delivered",
-                [self.link.addr.port().into(), offset.0, attempts.into()],
-            );
+            around.note("job delivered", [self.link.addr.port().into(), offset.0, attempts.into()]);
             jobs.claims.push(Claim {
                 job: jobs.published[&read_record(&record.payload, self.plan.shard())?],
                 offset,
@@ -267,11 +263,7 @@ impl Worker {
             let Claim { offset, isolated, .. } = jobs.claims[index];
             let is_held = matches!(outcome, ClaimOutcome::Held | ClaimOutcome::Suspect);
             let event = if is_held { "job held" } else { "job settled or lost" };
-            around.trace.note(
-                around.now,
-                event,
-                [self.link.addr.port().into(), offset.0, body.awaited.into()],
-            );
+            around.note(event, [self.link.addr.port().into(), offset.0, body.awaited.into()]);
             let task = match process.tasks.remove(&index) {
                 // A later delivery has replaced it.
                 None if is_held => continue,

@@ -226,7 +226,7 @@ impl Requester {
         }
         self.due.push_back(Due { request_id, ticket });
         self.next_at = around.now + around.rng.duration(self.plan.pace * 2);
-        around.trace.note(around.now, "ask", [request_id.0, out.len() as u64, kind_of(ticket)]);
+        around.note("ask", [request_id.0, out.len() as u64, kind_of(ticket)]);
         if self.plan.repeats { self.repeater.begin(Due { request_id, ticket }, out, around) } else { out }
     }
 
@@ -243,11 +243,7 @@ impl Requester {
         let Some(due) = self.due.pop_front() else {
             return Err(format!("an answer to nothing: {}", message.type_name()));
         };
-        around.trace.note(
-            around.now,
-            "told",
-            [due.request_id.0, frame.payload.len() as u64, kind_of(due.ticket)],
-        );
+        around.note("told", [due.request_id.0, frame.payload.len() as u64, kind_of(due.ticket)]);
         if let Message::Error(error) = &message {
             let code = error.code.clone().ok_or("a refusal without a code")?;
             let retry = error.retry.unwrap_or(RetryClass::Fatal);
