@@ -144,11 +144,8 @@ impl IdempotentProducer {
         for batch in self.open.iter_mut().take(self.sent) {
             batch.maybe = true;
         }
-        self.sent = 0;
-        self.halted = false;
-        if std::mem::take(&mut self.over) {
-            *self = IdempotentProducer::default();
-        }
+        self.halted = true;
+        self.resume();
     }
 
     /// Drops the open batches without resending them.

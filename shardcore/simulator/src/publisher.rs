@@ -567,16 +567,11 @@ impl Publisher {
 
     /// Handles a refused `auth`. The refusal is final if no better token will come.
     pub(crate) fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
-        self.lost(model);
         match at {
             Some(at) => self.retry_at = at,
-            None => {
-                self.over = true;
-                if let Some(idempotent) = &mut self.idempotent {
-                    idempotent.forget();
-                }
-            }
+            None => self.over = true,
         }
+        self.lost(model);
     }
 
     /// The broker ended its half of the stream.

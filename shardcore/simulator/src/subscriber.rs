@@ -142,8 +142,7 @@ impl Subscriber {
                     return Err(format!("{:?}: {error:?} to one that goes on", self.shard()));
                 }
                 around.model.too_old += 1;
-                self.broken(around.model);
-                self.state = State::Idle { until: around.now };
+                self.lost(around.now, around.model);
             }
             Message::NotLeader(_) if around.excuses.cluster => self.state = State::Idle { until: around.now },
             Message::Error(error) => {
@@ -240,15 +239,13 @@ impl Subscriber {
             }
             Message::SubscriptionLagged(_) if around.excuses.retention => {
                 around.model.too_old += 1;
-                self.broken(around.model);
-                self.state = State::Idle { until: around.now };
+                self.lost(around.now, around.model);
             }
             Message::Error(error)
                 if around.excuses.awaits_repair(&error)
                     || around.excuses.unreadable && error.code == Some(ErrorCode::Storage) =>
             {
-                self.broken(around.model);
-                self.state = State::Idle { until: around.now + RETRY };
+                self.lost(around.now + RETRY, around.model);
             }
             other => return Err(format!("{} on an event stream", other.type_name())),
         }
