@@ -25,15 +25,14 @@ const VALUE_HEAD: usize = 12;
 pub(crate) struct CacheWorkload {
     plan: CachePlan,
     versions: BTreeMap<u32, u64>,
-    /// The next key, for a workload that reads every key.
-    next_key: u32,
-    again: Vec<u32>,
+    /// For a workload that reads every key: the keys that it has yet to read. The last one is next.
+    unread: Vec<u32>,
 }
 
 impl CacheWorkload {
     /// A workload that knows no versions yet.
     pub(crate) fn new(plan: CachePlan) -> CacheWorkload {
-        CacheWorkload { plan, versions: BTreeMap::new(), next_key: 0, again: Vec::new() }
+        CacheWorkload { plan, versions: BTreeMap::new(), unread: (0..plan.keys).rev().collect() }
     }
 
     /// The next request.
@@ -43,19 +42,14 @@ impl CacheWorkload {
         around: &mut Surroundings<'_>,
         out: &mut BytesMut,
     ) -> Ticket {
-        let (key, what) =
-            if self.plan.reads_all { (self.key_to_read(), KeyOp::Get) } else { self.draw(around) };
+        let (key, what) = match self.plan.reads_all {
+            true => (self.unread.pop().expect("each final read has a key"), KeyOp::Get),
+            false => self.draw(around),
+        };
         let op = around.histories.call_key((self.plan.cache, key), around.now, what);
         let pad = around.rng.below(self.plan.value_max.max(1) as u64) as usize;
         self.message(key, what, || value(key, op, pad), request_id).encode_frame(out);
         Ticket::Key(key, op)
-    }
-
-    fn key_to_read(&mut self) -> u32 {
-        self.again.pop().unwrap_or_else(|| {
-            self.next_key += 1;
-            self.next_key - 1
-        })
     }
 
     fn draw(&self, around: &mut Surroundings<'_>) -> (u32, KeyOp) {
@@ -151,7 +145,7 @@ impl CacheWorkload {
         if let Ticket::Key(key, op) = ticket {
             around.histories.key_done((self.plan.cache, key), op, refused.outcome());
             if self.plan.reads_all {
-                self.again.push(key);
+                self.unread.push(key);
             }
         }
     }

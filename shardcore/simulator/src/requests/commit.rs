@@ -24,9 +24,8 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 #[derive(Debug)]
 pub(crate) struct CommitWorkload {
     plan: CommitPlan,
-    /// The next key, for a workload that reads every key.
-    next_key: u32,
-    again: Vec<u32>,
+    /// For a workload that reads every key: the keys that it has yet to read. The last one is next.
+    unread: Vec<u32>,
     /// The last record that it published with an id.
     published: Option<Bytes>,
 }
@@ -34,7 +33,7 @@ pub(crate) struct CommitWorkload {
 impl CommitWorkload {
     /// A workload that has committed nothing yet.
     pub(crate) fn new(plan: CommitPlan) -> CommitWorkload {
-        CommitWorkload { plan, next_key: 0, again: Vec::new(), published: None }
+        CommitWorkload { plan, unread: (0..plan.keys).rev().collect(), published: None }
     }
 
     fn shard(&self) -> ShardKey {
@@ -53,10 +52,7 @@ impl CommitWorkload {
             return self.commit(request_id, around, out);
         }
         let key = match self.plan.reads_all {
-            true => self.again.pop().unwrap_or_else(|| {
-                self.next_key += 1;
-                self.next_key - 1
-            }),
+            true => self.unread.pop().expect("each final read has a key"),
             false => around.rng.below(u64::from(self.plan.keys)) as u32,
         };
         let get = StateGet {
@@ -176,7 +172,7 @@ impl CommitWorkload {
             Ticket::Commit(commit_id) if !refused.unknown => {
                 around.model.settle(around.now, (self.shard(), commit_id, 1), Fate::Refused, None);
             }
-            Ticket::State { key, .. } if self.plan.reads_all => self.again.push(key),
+            Ticket::State { key, .. } if self.plan.reads_all => self.unread.push(key),
             _ => {}
         }
     }

@@ -48,9 +48,8 @@ pub(crate) struct CounterWorkload {
     requested_producer: bool,
     next: BTreeMap<u32, u64>,
     open: Option<Open>,
-    /// The next key, for a workload that reads every counter.
-    next_key: u32,
-    again: Vec<u32>,
+    /// For a workload that reads every counter: the keys that it has yet to read. The last one is next.
+    unread: Vec<u32>,
 }
 
 impl CounterWorkload {
@@ -62,8 +61,7 @@ impl CounterWorkload {
             requested_producer: false,
             next: BTreeMap::new(),
             open: None,
-            next_key: 0,
-            again: Vec::new(),
+            unread: (0..plan.keys).rev().collect(),
         }
     }
 
@@ -101,10 +99,7 @@ impl CounterWorkload {
         }
         let rng = &mut *around.rng;
         let key = match self.plan.reads_all {
-            true => self.again.pop().unwrap_or_else(|| {
-                self.next_key += 1;
-                self.next_key - 1
-            }),
+            true => self.unread.pop().expect("each final read has a key"),
             false => rng.below(u64::from(self.plan.keys)) as u32,
         };
         if self.plan.reads_all || rng.chance(200_000) {
@@ -119,17 +114,13 @@ impl CounterWorkload {
         let op = around.histories.call_sum((self.plan.cache, key), around.now, SumOp::Add(delta));
         let mut number = None;
         if let Some(producer) = self.producer {
-            let sequence = self.next.get(&self.shard_of(key)).copied().unwrap_or(0);
+            let sequence = self.next.get(&shard_of(key, self.plan.shards)).copied().unwrap_or(0);
             let (call, incarnation) = (around.now, around.catalog.caches[self.plan.cache].incarnation);
             self.open = Some(Open { key, op, delta, sequence, sent: true, call, incarnation });
             number = Some((producer, Sequence(sequence)));
         }
         self.add(key, delta, (number, request_id), out);
         Ticket::Sum(key, op)
-    }
-
-    fn shard_of(&self, key: u32) -> u32 {
-        shard_of(key, self.plan.shards)
     }
 
     fn add(
@@ -196,8 +187,7 @@ impl CounterWorkload {
     /// Closes an idempotent add whose outcome is now known.
     fn settled(&mut self, key: u32, op: usize) {
         if let Some(open) = self.open.take_if(|open| open.is(key, op)) {
-            let shard = self.shard_of(open.key);
-            self.next.insert(shard, open.sequence + 1);
+            self.next.insert(shard_of(key, self.plan.shards), open.sequence + 1);
         }
     }
 
@@ -216,6 +206,9 @@ impl CounterWorkload {
             Ticket::Producer => return self.requested_producer = false,
             _ => return,
         };
+        if self.plan.reads_all {
+            self.unread.push(key);
+        }
         let history = (self.plan.cache, key);
         if refused.code == ErrorCode::NotFound && self.open.is_some_and(|open| open.is(key, op)) {
             return self.forget(key, op);
@@ -229,9 +222,6 @@ impl CounterWorkload {
         match self.open.as_mut().filter(|open| open.is(key, op)) {
             Some(open) => open.sent = false,
             None => around.histories.sum_done(history, op, refused.outcome()),
-        }
-        if self.plan.reads_all {
-            self.again.push(key);
         }
     }
 }
