@@ -227,11 +227,11 @@ impl Model {
         self.given.iter().map(|((shard, record), at)| (*shard, *record, *at))
     }
 
-    /// Checks a record that was delivered to a group's consumer.
+    /// Checks a record that was delivered to a subscription or to a group's consumer.
     ///
     /// # Errors
     /// It was never sent, or refused as not written.
-    pub(crate) fn seen_in_group(&self, shard: ShardKey, record: RecordId) -> Result<(), String> {
+    pub(crate) fn check_sent(&self, shard: ShardKey, record: RecordId) -> Result<(), String> {
         match self.sent_one(shard, record).map(|sent| sent.fate) {
             None => Err(format!("{record:?} of {shard:?} was never sent there")),
             Some(Fate::Refused) => Err(format!("{record:?} of {shard:?} was refused as not written")),
@@ -261,15 +261,10 @@ impl Model {
         record: RecordId,
         position: Option<Position>,
     ) -> Result<(), String> {
+        let shard = self.readers[reader].shard;
+        self.check_sent(shard, record)?;
         let held = &mut self.readers[reader];
-        let shard = held.shard;
         held.records += 1;
-        let fate = self.sent.get(&(shard, record.lane)).and_then(|all| all.get(record.seq as usize));
-        match fate.map(|s| s.fate) {
-            None => return Err(format!("{record:?} of {shard:?} was never sent there")),
-            Some(Fate::Refused) => return Err(format!("{record:?} of {shard:?} was refused as not written")),
-            Some(_) => {}
-        }
         if let Some(last) = held.last.insert(record.lane, record.seq)
             && last >= record.seq
         {

@@ -143,14 +143,7 @@ impl Histories {
             self.keys.iter().filter(|((cache, _), _)| !self.wiped.contains_key(cache))
         {
             let of = (*cache, 1, shard_of(*key, self.caches[*cache]));
-            for (at, entry) in history.iter().enumerate() {
-                let (put, version) = match entry.outcome {
-                    Outcome::Replied(_, KeyOpReply::Value(Some(put), Some(version))) => (put, version),
-                    Outcome::Replied(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
-                        (at, version)
-                    }
-                    _ => continue,
-                };
+            for (put, version) in register::reported_versions(history) {
                 self.watches.learn(of, version, Change { key: *key, put: Some(put) })?;
             }
         }

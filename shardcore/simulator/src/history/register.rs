@@ -232,6 +232,15 @@ fn step_sum(entry: &Entry<SumOp, SumOpReply>, state: Option<i64>) -> Vec<Option<
     }
 }
 
+/// The versions in the responses about a key, each after the number of the put that it belongs to.
+pub(super) fn reported_versions(history: &[Entry<KeyOp, KeyOpReply>]) -> impl Iterator<Item = (usize, u64)> {
+    history.iter().enumerate().filter_map(|(at, entry)| match entry.outcome {
+        Outcome::Replied(_, KeyOpReply::Value(put, version)) => put.zip(version),
+        Outcome::Replied(_, KeyOpReply::Condition { applied: true, version }) => Some((at, version?)),
+        _ => None,
+    })
+}
+
 /// What is known about versions. Each write has a unique version.
 #[derive(Default)]
 struct Versions {
@@ -253,16 +262,8 @@ impl Versions {
     fn gather(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<Versions, String> {
         let again = history.iter().any(|entry| entry.what == KeyOp::Wipe);
         let mut versions = Versions { again, ..Versions::default() };
-        for (at, entry) in history.iter().enumerate() {
-            match entry.outcome {
-                Outcome::Replied(_, KeyOpReply::Value(Some(put), Some(version))) => {
-                    versions.learn(put, version)?
-                }
-                Outcome::Replied(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
-                    versions.learn(at, version)?;
-                }
-                _ => {}
-            }
+        for (put, version) in reported_versions(history) {
+            versions.learn(put, version)?;
         }
         Ok(versions)
     }

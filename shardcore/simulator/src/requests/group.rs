@@ -269,7 +269,7 @@ impl GroupWorkload {
         }
         for polled in &records.records {
             let record = read_record(&polled.payload, group.0)?;
-            around.model.seen_in_group(group.0, record)?;
+            around.model.check_sent(group.0, record)?;
             let member = self.plan.member;
             let handed = Handed { record, attempts: polled.attempts, call, ret, holds, member };
             let (queue, rules) = around.histories.queue(group);
