@@ -75,9 +75,7 @@ impl Histories {
 
     /// Records the outcome of a key request.
     pub(crate) fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyOpReply>) {
-        if let Some(entry) = self.keys.get_mut(&key).and_then(|history| history.get_mut(op)) {
-            entry.outcome = outcome;
-        }
+        self.keys.entry(key).or_default()[op].outcome = outcome;
     }
 
     /// Records a request for a counter, and returns its number.
@@ -89,9 +87,7 @@ impl Histories {
 
     /// Records the outcome of a counter request.
     pub(crate) fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumOpReply>) {
-        if let Some(entry) = self.sums.get_mut(&key).and_then(|history| history.get_mut(op)) {
-            entry.outcome = outcome;
-        }
+        self.sums.entry(key).or_default()[op].outcome = outcome;
     }
 
     /// A group's history, and the rules that apply to all groups.

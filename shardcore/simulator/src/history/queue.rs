@@ -242,16 +242,14 @@ impl QueueHistory {
         (to, moved): (u64, bool),
         now: Tick,
     ) -> Result<(), String> {
-        let Some(seek) = self.moves.seeks.get_mut(number) else { return Ok(()) };
+        let seek = &mut self.moves.seeks[number];
         seek.span.ret = Some(now);
         if moved && to == seek.to { Ok(()) } else { Err(format!("moved to {to} ({moved}): {seek:?}")) }
     }
 
     /// Notes that a seek was refused.
     pub(crate) fn not_sought(&mut self, number: usize) {
-        if let Some(seek) = self.moves.seeks.get_mut(number) {
-            seek.refused = true;
-        }
+        self.moves.seeks[number].refused = true;
     }
 
     /// Registers a member's reclaim that is about to be sent, and returns its number.
@@ -262,9 +260,7 @@ impl QueueHistory {
 
     /// Notes that a reclaim succeeded.
     pub(crate) fn reclaimed(&mut self, number: usize, now: Tick) {
-        if let Some((_, span)) = self.moves.reclaims.get_mut(number) {
-            span.ret = Some(now);
-        }
+        self.moves.reclaims[number].1.ret = Some(now);
     }
 
     /// The numbers of seeks and of reclaims.

@@ -91,7 +91,7 @@ impl WatchHistory {
     /// # Errors
     /// The event is not valid at this point of the watch.
     pub fn event(&mut self, run: usize, offset: u64, change: Change) -> Result<(), String> {
-        let Some(watch) = self.runs.get_mut(run) else { return Err("an event of no watch".to_owned()) };
+        let watch = &mut self.runs[run];
         let is_value = offset < watch.from;
         let fits = match (is_value, watch.expects) {
             _ if !watch.follows(change.key) => false,
@@ -121,7 +121,7 @@ impl WatchHistory {
     /// # Errors
     /// The watch has already passed `next`, or its current values are incomplete.
     pub(crate) fn ended_at(&mut self, run: usize, next: u64) -> Result<bool, String> {
-        let Some(watch) = self.runs.get_mut(run) else { return Ok(false) };
+        let watch = &mut self.runs[run];
         watch.live = false;
         if next == 0 && watch.expects != Values::None && watch.received.is_empty() {
             return Ok(false);
@@ -137,22 +137,20 @@ impl WatchHistory {
     /// Notes that a watch's stream was lost. Returns the offset to resume from, or `None` if its current values are
     /// incomplete.
     pub fn lost(&mut self, run: usize) -> Option<u64> {
-        let watch = self.runs.get_mut(run)?;
+        let watch = &mut self.runs[run];
         watch.live = false;
         watch.has_all_values().then_some(watch.next)
     }
 
     /// Notes that a watch has resumed.
     pub(crate) fn goes_on(&mut self, run: usize) {
-        if let Some(watch) = self.runs.get_mut(run) {
-            watch.live = true;
-            self.went_on += 1;
-        }
+        self.runs[run].live = true;
+        self.went_on += 1;
     }
 
     /// Whether it has got all of the current values.
     pub(crate) fn has_all_values(&self, run: usize) -> bool {
-        self.runs.get(run).is_some_and(Run::has_all_values)
+        self.runs[run].has_all_values()
     }
 
     /// The numbers of watches, of changes received and of current values received.
