@@ -165,7 +165,7 @@ impl Broker {
             *past += self.threads.iter().map(|thread| thread.core.count(*counter)).sum::<u64>();
         }
         self.threads.clear();
-        self.pins.restart();
+        self.pins.moves = Default::default();
         let stored = std::mem::take(&mut self.member.reports.stored);
         self.member = Member { cut_off: self.member.cut_off, ..Member::default() };
         self.member.reports.stored = stored;

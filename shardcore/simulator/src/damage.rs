@@ -232,7 +232,7 @@ impl Damage {
         let Some((replica, storage)) = replica.zip(broker.storage.as_ref()) else {
             return LogFiles::default();
         };
-        let segments = segments::read(&storage.disks.synced_image(), salted(log.key, replica.salt));
+        let segments = segments::read(&storage.disks.machine.synced_image(), salted(log.key, replica.salt));
         LogFiles { segments, committed: replica.committed[log.index].clone() }
     }
 
@@ -271,14 +271,14 @@ impl Damage {
         let byte = self.rng.below(reach);
         let at = batch.bytes.start + byte;
         let flipped = segment.bytes[at as usize] ^ (1 + self.rng.below(255) as u8);
-        broker.storage.as_mut()?.disks.machine().damage(&segment.path, at, &[flipped]).ok()?;
+        broker.storage.as_mut()?.disks.machine.damage(&segment.path, at, &[flipped]).ok()?;
         self.count(if byte < head_bytes { "damaged headers" } else { "damaged bodies" }, true);
         self.count("damage while stopped", broker.is_down());
         // A segment's first hit may also damage its header. Recovery corrects one byte, but no more.
         if byte.is_multiple_of(2) && self.hits.iter().all(|hit| hit.epoch != segment.epoch) {
             let at = (at + u64::from(flipped)) % SEGMENT_HEAD_BYTES as u64;
             let flipped = !segment.bytes[at as usize];
-            let result = broker.storage.as_mut()?.disks.machine().damage(&segment.path, at, &[flipped]);
+            let result = broker.storage.as_mut()?.disks.machine.damage(&segment.path, at, &[flipped]);
             self.count("damaged segment headers", result.is_ok());
         }
         Some(byte)

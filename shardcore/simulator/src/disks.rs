@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{Disk, Done, Full, Op, Token};
-use felix_runtime::sim::{DiskImage, SimDisk, SimRng};
+use felix_runtime::sim::{SimDisk, SimRng};
 
 /// Multiplexes the cores' operations onto one simulated disk.
 pub struct Disks {
-    disk: SimDisk,
+    /// The machine's disks, for their faults and contents. Operations go through a `Seat`.
+    pub machine: SimDisk,
     submitted: BTreeMap<Token, (usize, Token)>,
     next_token: u64,
     completions: Vec<VecDeque<Done>>,
@@ -28,7 +29,7 @@ impl Disks {
     /// `disk` for `cores` cores.
     pub fn new(disk: SimDisk, cores: usize) -> Disks {
         let completions = std::iter::repeat_with(VecDeque::new).take(cores).collect();
-        Disks { disk, submitted: BTreeMap::new(), next_token: 0, completions }
+        Disks { machine: disk, submitted: BTreeMap::new(), next_token: 0, completions }
     }
 
     /// The handle through which a core submits operations and takes completions.
@@ -36,29 +37,14 @@ impl Disks {
         Seat { disks: self, core }
     }
 
-    /// The machine's disks, for changing their faults.
-    pub(crate) fn machine(&mut self) -> &mut SimDisk {
-        &mut self.disk
-    }
-
-    /// What the files would be certain to hold after a power loss.
-    pub(crate) fn synced_image(&self) -> DiskImage {
-        self.disk.synced_image()
-    }
-
     /// Runs everything that is due at `now`, and distributes the completions.
     pub fn advance(&mut self, now: Tick) {
-        self.disk.advance_to(now);
-        while let Some(Done { token, result }) = self.disk.poll_done() {
+        self.machine.advance_to(now);
+        while let Some(Done { token, result }) = self.machine.poll_done() {
             if let Some((core, token)) = self.submitted.remove(&token) {
                 self.completions[core].push_back(Done { token, result });
             }
         }
-    }
-
-    /// When something happens next by itself.
-    pub(crate) fn next_due(&self) -> Option<Tick> {
-        self.disk.next_due()
     }
 
     /// Whether a completion is waiting for that core.
@@ -68,13 +54,13 @@ impl Disks {
 
     /// Kills the process. The operations that it has submitted to the kernel still complete.
     pub fn kill(&mut self) {
-        self.disk.kill();
+        self.machine.kill();
         self.forget();
     }
 
     /// Power is lost and comes back.
     pub(crate) fn lose_power(&mut self, rng: &mut SimRng) {
-        self.disk.crash(rng);
+        self.machine.crash(rng);
         self.forget();
     }
 
@@ -87,7 +73,7 @@ impl Disks {
 impl Disk for Seat<'_> {
     fn submit(&mut self, token: Token, op: Op) -> Result<(), Full> {
         let disk_token = Token(self.disks.next_token);
-        match self.disks.disk.submit(disk_token, op) {
+        match self.disks.machine.submit(disk_token, op) {
             Ok(()) => {
                 self.disks.next_token += 1;
                 self.disks.submitted.insert(disk_token, (self.core, token));

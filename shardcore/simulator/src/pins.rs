@@ -64,11 +64,6 @@ impl Pins {
         self.wanted.insert((name, shard), core);
     }
 
-    /// Forgets the moves of a process that has ended.
-    pub(crate) fn restart(&mut self) {
-        self.moves = CoreMoves::default();
-    }
-
     /// Puts the pins into a snapshot that is being built, as the real admin thread does.
     pub(crate) fn apply(&mut self, routes: &mut [StreamRoute], cluster: &mut Cluster, cores: u16) {
         for route in routes {

@@ -14,7 +14,7 @@ use crate::growth::{self, GrowthPlan};
 use crate::queues::{self, QueuePlan};
 use crate::request_plan::{self, RequestPlan, RequesterPlan, WatchPlan};
 use crate::requests::repeats;
-use crate::storage_plan::StoragePlan;
+use crate::storage_plan::{ScheduledStorageEvent, StoragePlan};
 use crate::table::{self, TablePlan};
 use crate::{mixed, pins, rough};
 use felix_datapath::admin_messages::CoreLimits;
@@ -380,7 +380,7 @@ impl Plan {
     #[must_use]
     pub fn with_sound_reads(mut self) -> Plan {
         if let Some(storage) = &mut self.storage {
-            storage.drop_read_faults();
+            storage.events.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
         }
         self
     }

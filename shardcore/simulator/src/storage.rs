@@ -115,7 +115,7 @@ impl Storage {
 
     /// What a copy of the volumes taken now would hold.
     pub(crate) fn snapshot(&mut self) -> DiskImage {
-        self.disks.machine().image_after_power_loss(&mut self.rng)
+        self.disks.machine.image_after_power_loss(&mut self.rng)
     }
 
     /// The storage of a new machine with empty volumes or those of `image`.
@@ -123,7 +123,7 @@ impl Storage {
         let mut new = Storage::new(&self.plan, self.cores);
         new.volumes.added = self.volumes.added;
         if let Some(image) = image {
-            *new.disks.machine() = SimDisk::from_image(new.rng.next_u64(), image, self.plan.sound);
+            new.disks.machine = SimDisk::from_image(new.rng.next_u64(), image, self.plan.sound);
             (new.boots, new.rng) = (self.boots + 1, SimRng::new(self.entropy));
             new.heal();
         }
@@ -138,7 +138,7 @@ impl Storage {
     /// When it has something to do by itself.
     pub fn next(&self) -> Option<Tick> {
         let starts = if let Phase::Down { until } = &self.phase { Some(*until) } else { None };
-        starts.into_iter().chain(self.disks.next_due()).min()
+        starts.into_iter().chain(self.disks.machine.next_due()).min()
     }
 
     /// Whether logs can be opened.
@@ -269,16 +269,16 @@ impl Storage {
         let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
         self.errors = errors + faults.read_error_ppm > 0 || self.volumes.has_failed();
         self.fails |= self.errors;
-        self.disks.machine().set_faults(faults);
+        self.disks.machine.set_faults(faults);
     }
 
     /// Applies an event of one volume.
     pub(crate) fn happen(&mut self, volume: u16, event: VolumeEvent, now: Tick) {
         if event == VolumeEvent::Fill {
             (self.small, self.fails) = (true, true);
-            self.disks.machine().set_volume_bytes(VolumeId(volume), 4 * MIB);
+            self.disks.machine.set_volume_bytes(VolumeId(volume), 4 * MIB);
         }
-        self.volumes.happen(volume, event, self.disks.machine(), now);
+        self.volumes.happen(volume, event, &mut self.disks.machine, now);
         self.apply_faults();
     }
 
@@ -287,7 +287,7 @@ impl Storage {
         self.small = bytes < self.plan.volume_bytes;
         self.fails |= self.small;
         for volume in 0..self.plan.volumes {
-            self.disks.machine().set_volume_bytes(VolumeId(volume), bytes);
+            self.disks.machine.set_volume_bytes(VolumeId(volume), bytes);
         }
     }
 

@@ -149,11 +149,6 @@ impl StoragePlan {
         storage
     }
 
-    /// Removes the read faults, and leaves the rest of the plan unchanged.
-    pub(crate) fn drop_read_faults(&mut self) {
-        self.events.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
-    }
-
     /// Turns every power loss into a kill.
     pub(crate) fn keep_power(&mut self) {
         let restarts = self.events.iter_mut().filter_map(|(_, what)| match what {

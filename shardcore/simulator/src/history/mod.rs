@@ -90,9 +90,9 @@ impl Histories {
         self.sums.entry(key).or_default()[op].outcome = outcome;
     }
 
-    /// A group's history, and the rules that apply to all groups.
-    pub(crate) fn queue(&mut self, group: GroupOf) -> (&mut QueueHistory, &Rules) {
-        (self.queues.entry(group).or_default(), &self.rules)
+    /// A group's history.
+    pub(crate) fn queue(&mut self, group: GroupOf) -> &mut QueueHistory {
+        self.queues.entry(group).or_default()
     }
 
     /// Voids all claims up to `now`.

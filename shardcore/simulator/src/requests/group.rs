@@ -76,7 +76,7 @@ impl GroupWorkload {
                 _ if self.plan.drains => return self.ack((offset, 1), request_id, around, out),
                 35..70 => return self.ack((offset, 1), request_id, around, out),
                 70..85 => {
-                    around.histories.queue(group).0.nacking(offset, around.now);
+                    around.histories.queue(group).nacking(offset, around.now);
                     let delay_ms = if around.rng.chance(500_000) { 0 } else { around.rng.below(800) };
                     self.nack((offset, attempts), delay_ms, request_id, out);
                     return Ticket::Nack;
@@ -104,7 +104,7 @@ impl GroupWorkload {
     /// Seeks the group backward, or forward to a record that has been delivered.
     fn seek(&self, request_id: RequestId, around: &mut Surroundings<'_>, out: &mut BytesMut) -> Ticket {
         let to = self.seen.filter(|_| around.rng.chance(500_000));
-        let number = around.histories.queue(self.group()).0.seeking(to.unwrap_or(0), around.now);
+        let number = around.histories.queue(self.group()).seeking(to.unwrap_or(0), around.now);
         let seek = GroupSeek {
             tenant_id: TENANT.into(),
             namespace: NAMESPACE.into(),
@@ -122,7 +122,7 @@ impl GroupWorkload {
     fn poll(&mut self, request_id: RequestId, around: &mut Surroundings<'_>, out: &mut BytesMut) -> Ticket {
         let holds = Duration::from_millis(self.plan.visibility_ms);
         let reclaims = self.plan.member.filter(|_| !std::mem::replace(&mut self.reclaimed, true));
-        let queue = around.histories.queue(self.group()).0;
+        let queue = around.histories.queue(self.group());
         let reclaim = reclaims.map(|member| queue.reclaiming(member, around.now));
         let poll = GroupPoll {
             token: None,
@@ -179,7 +179,7 @@ impl GroupWorkload {
         around: &mut Surroundings<'_>,
         out: &mut BytesMut,
     ) -> Ticket {
-        let queue = around.histories.queue(self.group()).0;
+        let queue = around.histories.queue(self.group());
         (offset..offset + u64::from(count)).for_each(|offset| queue.acking(offset));
         let ack = GroupOffset {
             tenant_id: TENANT.into(),
@@ -233,12 +233,12 @@ impl GroupWorkload {
         match (ticket, message) {
             (Ticket::Poll { .. }, Message::GroupRecords(records)) => self.polled(ticket, records, around)?,
             (Ticket::Ack { offset, count }, Message::CacheOk(_)) => {
-                let queue = around.histories.queue(group).0;
+                let queue = around.histories.queue(group);
                 (offset..offset + u64::from(count)).for_each(|offset| queue.acked(offset, around.now));
             }
             (Ticket::Nack, Message::CacheOk(_)) => {}
             (Ticket::Seek(number), Message::GroupPosition(position)) => {
-                let queue = around.histories.queue(group).0;
+                let queue = around.histories.queue(group);
                 queue.sought(number, (position.offset.0, position.moved), around.now)?;
             }
             (Ticket::Describe, Message::GroupInfo(info)) => {
@@ -248,7 +248,7 @@ impl GroupWorkload {
             }
             (Ticket::DeadLetters, Message::GroupDeadLetterList(list)) => {
                 let dead = list.offsets.iter().map(|offset| offset.0).collect();
-                around.histories.queue(group).0.dead = Some(dead);
+                around.histories.queue(group).dead = Some(dead);
                 return Ok(false);
             }
             (ticket, other) => return Err(format!("{} is no answer to {ticket:?}", other.type_name())),
@@ -265,15 +265,15 @@ impl GroupWorkload {
         let Ticket::Poll { call, holds, reclaim } = ticket else { return Ok(()) };
         let (group, ret) = (self.group(), around.now);
         if let Some(reclaim) = reclaim {
-            around.histories.queue(group).0.reclaimed(reclaim, ret);
+            around.histories.queue(group).reclaimed(reclaim, ret);
         }
         for polled in &records.records {
             let record = read_record(&polled.payload, group.0)?;
             around.model.check_sent(group.0, record)?;
             let member = self.plan.member;
             let handed = Handed { record, attempts: polled.attempts, call, ret, holds, member };
-            let (queue, rules) = around.histories.queue(group);
-            let rules = *rules;
+            let rules = around.histories.rules;
+            let queue = around.histories.queue(group);
             queue.handed(polled.offset.0, handed, &rules).map_err(|why| format!("{group:?}: {why}"))?;
             self.held.push_back((polled.offset.0, polled.attempts));
             self.seen = Some(polled.offset.0);
@@ -286,7 +286,7 @@ impl GroupWorkload {
 
     /// Handles a request that was refused or whose response was lost.
     pub(crate) fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
-        let queue = around.histories.queue(self.group()).0;
+        let queue = around.histories.queue(self.group());
         match ticket {
             Ticket::Poll { .. } if refused.unknown => queue.lost_polls += 1,
             Ticket::Seek(number) if !refused.unknown => queue.not_sought(number),
