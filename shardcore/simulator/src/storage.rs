@@ -77,8 +77,7 @@ pub struct Storage {
     /// The current disk faults.
     faults: DiskFaults,
     reads: ReadFaults,
-    /// Operations currently fail at random or for lack of space.
-    errors: bool,
+    /// Operations may currently fail for lack of space.
     small: bool,
     /// Operations may have failed since the process started.
     fails: bool,
@@ -106,7 +105,6 @@ impl Storage {
             pool: BufPool::new(POOL_BYTES),
             faults: plan.sound,
             reads: ReadFaults::default(),
-            errors: false,
             small: false,
             fails: false,
             has_misread: false,
@@ -183,7 +181,7 @@ impl Storage {
         self.registry = LogRegistry::for_volumes(roots.collect());
         self.pool = Storage::pool();
         self.entropy = self.rng.next_u64();
-        self.fails = self.errors || self.small;
+        self.fails = self.small;
         self.phase = Phase::Recovering(Box::new(self.recover(Vec::new())));
         self.apply_faults();
     }
@@ -267,8 +265,7 @@ impl Storage {
         let recovering = matches!(self.phase, Phase::Recovering(_));
         let faults = self.reads.over(self.faults, recovering);
         let errors = faults.write_error_ppm + faults.sync_error_ppm + faults.other_error_ppm;
-        self.errors = errors + faults.read_error_ppm > 0 || self.volumes.has_failed();
-        self.fails |= self.errors;
+        self.fails |= errors + faults.read_error_ppm > 0 || self.volumes.has_failed();
         self.disks.machine.set_faults(faults);
     }
 
