@@ -48,6 +48,7 @@ pub struct Reports {
 }
 
 /// The simulated control plane's assignments, and the broker reports that it bases them on.
+#[derive(Default)]
 pub struct Control {
     pub view: View,
     pub reports: BTreeMap<NodeId, Reports>,
@@ -69,21 +70,7 @@ pub struct Control {
 
 impl Control {
     pub fn new(members: Vec<NodeId>, leased: bool) -> Control {
-        Control {
-            view: View { members, ..View::default() },
-            reports: BTreeMap::new(),
-            appointed: BTreeMap::new(),
-            leased,
-            backup: BTreeMap::new(),
-            irreversible: BTreeSet::new(),
-            shrinks: BTreeMap::new(),
-            is_healing: false,
-            replicas_dropped: 0,
-            recoveries: 0,
-            failovers: 0,
-            handovers: 0,
-            voter_changes: 0,
-        }
+        Control { view: View { members, ..View::default() }, leased, ..Control::default() }
     }
 
     /// Gives a shard its voters once every member has a replica, and a new leader when it needs one.

@@ -520,19 +520,15 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
     let publishers = (0..rng.below(4))
         .map(|_| PublisherPlan {
             stream: rng.below(plan.shards.len() as u64) as usize,
-            only: None,
             publishes: 20 << rng.below(5),
             batch_max: if on(rng) { 1 } else { 1 + rng.below(20) as u32 },
             payload_max: [60, 60, 60, 2_000, 20_000][rng.below(5) as usize],
-            tiny_ppm: 0,
             acked: [100, 100, 0, 50][rng.below(4) as usize],
             json: if on(rng) { 0 } else { 20 },
             depth: 1 + rng.below(32) as usize,
             pace: if on(rng) { Duration::ZERO } else { Duration::from_micros(rng.below(20_000)) },
             reads_from: if deaf && on(rng) { plan.heal_at } else { Tick::ZERO },
-            idempotent: false,
-            rerouting: Rerouting::Never,
-            bundles: false,
+            ..PublisherPlan::plain(0)
         })
         .collect();
     let subscribers = (0..1 + rng.below(4))

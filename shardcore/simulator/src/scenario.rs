@@ -123,14 +123,12 @@ impl Scenario {
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let queue = plan.queue.map(|queue| Queue::new(queue, &plan, machine, &mut rng));
         let table = plan.table.map(|table| Table::new(table, &plan, machine, &mut rng));
-        let caches = plan.requests.as_ref().map_or(Vec::new(), |request_plan| request_plan.caches.clone());
+        let histories =
+            plan.requests.as_ref().map(|requests| Histories::new(&requests.caches, requests.keys));
         let shared = Shared {
             rng,
             model: Model::new(plan.storage.is_some()),
-            histories: Histories::new(
-                &caches,
-                plan.requests.as_ref().map_or(0, |request_plan| request_plan.keys),
-            ),
+            histories: histories.unwrap_or_default(),
             trace: Trace::default(),
             heal_at: plan.heal_at,
             compresses: plan.compresses,
