@@ -533,7 +533,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
         .collect();
     let subscribers = (0..1 + rng.below(4))
         .map(|_| {
-            let (stream, shard) = shard(rng, plan);
+            let (stream, shard) = any_shard(rng, plan);
             let from = before(rng, plan.heal_at);
             SubscriberPlan {
                 stream,
@@ -557,7 +557,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
     }
 }
 
-fn shard(rng: &mut SimRng, plan: &Plan) -> (usize, u32) {
+pub(crate) fn any_shard(rng: &mut SimRng, plan: &Plan) -> (usize, u32) {
     let stream = rng.below(plan.shards.len() as u64) as usize;
     (stream, rng.below(u64::from(plan.shards[stream])) as u32)
 }
@@ -566,7 +566,7 @@ fn events(rng: &mut SimRng, plan: &Plan) -> Vec<(Tick, ScheduledEvent)> {
     let mut all = Vec::new();
     if chance(rng, 40) {
         for _ in 0..1 + rng.below(4) {
-            let (stream, shard) = shard(rng, plan);
+            let (stream, shard) = any_shard(rng, plan);
             let core = rng.below(u64::from(plan.cores)) as u16;
             all.push((before(rng, plan.heal_at), ScheduledEvent::Move { stream, shard, core }));
         }

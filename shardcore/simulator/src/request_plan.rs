@@ -13,7 +13,7 @@ use felix_runtime::sim::SimRng;
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use crate::catalog::Entry;
-use crate::plan::{Plan, ScheduledEvent, on};
+use crate::plan::{Plan, ScheduledEvent, any_shard, before, on};
 use crate::storage_plan::{ScheduledStorageEvent, StoragePlan};
 
 const MS: Duration = Duration::from_millis(1);
@@ -153,7 +153,7 @@ pub fn add(plan: &mut Plan) {
         let cache = rng.below(request_plan.caches.len() as u64) as usize;
         let shard = rng.below(u64::from(request_plan.caches[cache])) as u32;
         let core = rng.below(u64::from(plan.cores)) as u16;
-        let at = Tick(rng.below(plan.heal_at.as_nanos()));
+        let at = before(rng, plan.heal_at);
         plan.events.push((at, ScheduledEvent::MoveCache { cache, shard, core }));
     }
     name_members(plan);
@@ -190,20 +190,8 @@ fn commit(plan: &mut Plan, request_plan: &RequestPlan) {
         if on(rng) {
             let stream = rng.below(shards.len() as u64) as usize;
             let shard = rng.below(u64::from(shards[stream])) as u32;
-            client.requesters.push(RequesterPlan {
-                errand: WorkloadPlan::Commit(CommitPlan {
-                    stream,
-                    shard,
-                    keys: request_plan.keys,
-                    reads_all: false,
-                }),
-                begins: Tick(rng.below(heal_at.as_nanos() / 2)),
-                requests: 20 + rng.below(40) as u32,
-                depth: 1 + rng.below(4) as usize,
-                pace: MS * rng.below(60) as u32,
-                last: false,
-                repeats: false,
-            });
+            let commits = CommitPlan { stream, shard, keys: request_plan.keys, reads_all: false };
+            client.requesters.push(requester(rng, WorkloadPlan::Commit(commits), heal_at));
         }
     }
 }
@@ -223,14 +211,14 @@ fn watch(plan: &mut Plan, request_plan: &RequestPlan) {
             let shards = request_plan.caches[cache];
             let key = on(rng).then(|| rng.below(u64::from(request_plan.keys)) as u32);
             let shard = key.map_or(rng.below(u64::from(shards)) as u32, |key| shard_of(key, shards));
-            let from = Tick(rng.below(heal_at.as_nanos()));
+            let from = before(rng, heal_at);
             client.watchers.push(WatchPlan {
                 cache,
                 shard,
                 key,
                 retained: on(rng),
                 history: on(rng),
-                begins: if on(rng) { Tick::ZERO } else { Tick(rng.below(heal_at.as_nanos())) },
+                begins: if on(rng) { Tick::ZERO } else { before(rng, heal_at) },
                 stalled: if on(rng) { (from, heal_at) } else { (Tick::MAX, Tick::MAX) },
             });
         }
@@ -246,7 +234,7 @@ fn delete_caches(plan: &mut Plan, request_plan: &RequestPlan) {
     }
     for _ in 0..1 + rng.below(3) {
         let cache = rng.below(request_plan.caches.len() as u64) as usize;
-        let at = Tick(rng.below(plan.heal_at.as_nanos()));
+        let at = before(rng, plan.heal_at);
         plan.events.push((at, ScheduledEvent::DeleteCache { cache }));
         if rng.chance(800_000) {
             let later = if on(rng) { rng.duration(MS * 20) } else { rng.duration(MS * 1_000) };
@@ -306,10 +294,10 @@ fn limit(rng: &mut SimRng, plan: &mut Plan) {
 
 fn groups(rng: &mut SimRng, plan: &Plan) -> Vec<GroupPlan> {
     let group = |rng: &mut SimRng, group: u32| {
-        let stream = rng.below(plan.shards.len() as u64) as usize;
+        let (stream, shard) = any_shard(rng, plan);
         GroupPlan {
             stream,
-            shard: rng.below(u64::from(plan.shards[stream])) as u32,
+            shard,
             group,
             records_max: [1, 4, 32][rng.below(3) as usize],
             wait_ms: [0, 50, 400][rng.below(3) as usize],
@@ -346,16 +334,19 @@ fn requesters(rng: &mut SimRng, plan: &Plan, request_plan: &RequestPlan) -> Vec<
             request_plan.groups[rng.below(request_plan.groups.len() as u64) as usize],
         ));
     }
-    let requester = |errand| RequesterPlan {
+    workloads.into_iter().map(|errand| requester(rng, errand, plan.heal_at)).collect()
+}
+
+fn requester(rng: &mut SimRng, errand: WorkloadPlan, heal_at: Tick) -> RequesterPlan {
+    RequesterPlan {
         errand,
-        begins: Tick(rng.below(plan.heal_at.as_nanos() / 2)),
+        begins: Tick(rng.below(heal_at.as_nanos() / 2)),
         requests: 20 + rng.below(40) as u32,
         depth: 1 + rng.below(4) as usize,
         pace: MS * rng.below(60) as u32,
         last: false,
         repeats: false,
-    };
-    workloads.into_iter().map(requester).collect()
+    }
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
