@@ -120,7 +120,7 @@ struct Source {
 impl Source {
     /// Test code: files of tests, wherever they are.
     fn is_test(&self) -> bool {
-        ["/tests/", "/tests.rs", "/exclusive.rs", "/benches/"].iter().any(|part| self.path.contains(part))
+        ["/tests/", "/tests.rs", "/exclusive.rs"].iter().any(|part| self.path.contains(part))
     }
 
     /// What runs outside of tests: everything before an inline test module, which comes last in a file.
