@@ -10,6 +10,8 @@ pub mod counter;
 pub mod dedup;
 pub mod group;
 pub mod hash;
+#[cfg(test)]
+mod histories;
 pub mod id;
 mod keys;
 pub mod lineage;

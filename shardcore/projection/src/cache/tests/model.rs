@@ -1,6 +1,7 @@
 //! Long random histories against a model that keeps every write for ever. `SEED` replays one.
 
 use super::*;
+use crate::histories::{self, Met};
 
 struct Write {
     at: u64,
@@ -24,14 +25,14 @@ struct History {
     /// The log holds the complete state if it ends at or after this offset.
     whole_from: u64,
     watches: Vec<Watching>,
-    met: BTreeMap<&'static str, u32>,
+    met: Met,
 }
 
 impl History {
     fn new(seed: u64) -> History {
         let mut rng = SimRng::new(seed);
         let cache = Logged::new([0, 500, 1 << 20][rng.below(3) as usize]);
-        let (writes, watches, met) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (writes, watches, met) = (Vec::new(), Vec::new(), Met::new());
         History { rng, cache, writes, settled: 0, whole_from: 0, watches, met }
     }
 
@@ -301,20 +302,6 @@ impl History {
 
 #[test]
 fn random_histories_are_what_the_model_says_at_every_prefix_of_the_log() {
-    let only = std::env::var("SEED").ok().map(|seed| seed.parse().expect("SEED is a number"));
-    let mut met = BTreeMap::new();
-    for seed in only.map_or(0..60, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed}");
-        let mut history = History::new(seed);
-        let mut snapshot = TestSnapshot::begin(&mut history.cache.core);
-        for _ in 0..250 {
-            (0..8).for_each(|_| history.step());
-            history.snapshot(&mut snapshot);
-        }
-        for (what, count) in history.met {
-            *met.entry(what).or_insert(0) += count;
-        }
-    }
     let wanted = [
         "change",
         "compacted",
@@ -329,8 +316,13 @@ fn random_histories_are_what_the_model_says_at_every_prefix_of_the_log() {
         "unmet",
         "value",
     ];
-    if only.is_none() {
-        let missing: Vec<_> = wanted.iter().filter(|what| !met.contains_key(*what)).collect();
-        assert!(missing.is_empty(), "never met: {missing:?} of {met:?}");
-    }
+    histories::run(0..60, &wanted, |seed| {
+        let mut history = History::new(seed);
+        let mut snapshot = TestSnapshot::begin(&mut history.cache.core);
+        for _ in 0..250 {
+            (0..8).for_each(|_| history.step());
+            history.snapshot(&mut snapshot);
+        }
+        history.met
+    });
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use felix_logstore::holes::Holes;
 
 use super::*;
+use crate::histories::{self, Met};
 use crate::producer::BATCHES_PER_PRODUCER_MAX;
 use crate::test_log::TestSnapshot;
 
@@ -24,13 +25,13 @@ struct History {
     sums: Vec<(Vec<u8>, u64, i64)>,
     /// Each producer's adds, oldest first.
     sent: BTreeMap<u64, Vec<Sent>>,
-    met: BTreeMap<&'static str, u32>,
+    met: Met,
 }
 
 impl History {
     fn new(seed: u64) -> History {
         let (rng, counters) = (SimRng::new(seed), Logged::new());
-        History { rng, counters, sums: Vec::new(), sent: BTreeMap::new(), met: BTreeMap::new() }
+        History { rng, counters, sums: Vec::new(), sent: BTreeMap::new(), met: Met::new() }
     }
 
     fn meet(&mut self, what: &'static str) {
@@ -165,25 +166,16 @@ impl History {
 
 #[test]
 fn random_histories_have_the_sums_of_the_model_at_every_prefix_of_the_log() {
-    let only = std::env::var("SEED").ok().map(|seed| seed.parse().expect("SEED is a number"));
-    let mut met = BTreeMap::new();
-    for seed in only.map_or(0..60, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed}");
+    let wanted = ["overflow", "again", "compacted", "rebuilt", "restored"];
+    histories::run(0..60, &wanted, |seed| {
         let mut history = History::new(seed);
         let mut snapshot = TestSnapshot::begin(&mut history.counters.core);
         for _ in 0..250 {
             (0..6).for_each(|_| history.step());
             history.snapshot(&mut snapshot);
         }
-        for (what, count) in history.met {
-            *met.entry(what).or_insert(0) += count;
-        }
-    }
-    if only.is_none() {
-        for what in ["overflow", "again", "compacted", "rebuilt", "restored"] {
-            assert!(met.contains_key(what), "never met: {what} of {met:?}");
-        }
-    }
+        history.met
+    });
 }
 
 #[test]

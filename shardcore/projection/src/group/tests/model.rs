@@ -1,10 +1,11 @@
 //! Long random histories of one group against a model that keeps a state for every record. `SEED` replays one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use felix_wire::client::group::jobs::CancelOutcome;
 
 use super::*;
+use crate::histories::{self, Met};
 
 const RECORDS: u64 = 400;
 const SETTINGS: GroupSettings = GroupSettings {
@@ -59,7 +60,7 @@ struct History {
     surplus: usize,
     /// The durable state at each earlier end of the group log.
     past: Vec<(Offset, Option<Durable>)>,
-    met: BTreeMap<&'static str, u32>,
+    met: Met,
 }
 
 impl History {
@@ -81,7 +82,7 @@ impl History {
             trial: None,
             surplus: 0,
             past: Vec::new(),
-            met: BTreeMap::new(),
+            met: Met::new(),
         }
     }
 
@@ -494,16 +495,6 @@ impl Record {
 
 #[test]
 fn random_histories_hand_out_what_the_model_says_and_their_log_says_it_again() {
-    let only = std::env::var("SEED").ok().map(|seed| seed.parse().expect("SEED is a number"));
-    let mut met = BTreeMap::new();
-    for seed in only.map_or(0..60, |seed: u64| seed..seed + 1) {
-        println!("SEED={seed}");
-        let mut history = History::new(seed);
-        (0..1_500).for_each(|_| history.step());
-        for (what, count) in history.met {
-            *met.entry(what).or_insert(0) += count;
-        }
-    }
     let wanted = [
         "ack",
         "ack of many",
@@ -520,8 +511,9 @@ fn random_histories_hand_out_what_the_model_says_and_their_log_says_it_again() {
         "seek",
         "spared",
     ];
-    if only.is_none() {
-        let missing: Vec<_> = wanted.iter().filter(|what| !met.contains_key(*what)).collect();
-        assert!(missing.is_empty(), "never met: {missing:?} of {met:?}");
-    }
+    histories::run(0..60, &wanted, |seed| {
+        let mut history = History::new(seed);
+        (0..1_500).for_each(|_| history.step());
+        history.met
+    });
 }

@@ -1,12 +1,13 @@
 //! Long random histories against a model that keeps the whole log and works everything out from it.
 //! `SEED` replays one history.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::histories::{self, Met};
 
 const STEPS: usize = 10_000;
 
@@ -92,8 +93,6 @@ impl Model {
 }
 
 /// The cases that a test's histories reached, so that it cannot pass vacuously.
-type Met = BTreeMap<&'static str, u32>;
-
 struct History {
     model: Model,
     core: ProducerCore,
@@ -240,22 +239,13 @@ impl History {
     }
 }
 
-/// Runs one history per seed. Together they must reach every case in `what`, unless a single seed is replayed.
-fn run(producers: u64, crowded: bool, seeds: std::ops::Range<u64>, what: &[&'static str]) {
-    let only: Option<u64> = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok());
-    let mut met = Met::new();
-    for seed in only.map_or(seeds, |seed| seed..seed + 1) {
-        println!("SEED={seed}");
+fn run(producers: u64, crowded: bool, seeds: std::ops::Range<u64>, wanted: &[&str]) {
+    histories::run(seeds, wanted, |seed| {
         let mut history = History::new(seed, producers, crowded);
-        for _ in 0..STEPS {
-            history.step();
-        }
+        (0..STEPS).for_each(|_| history.step());
         assert_eq!(history.core, history.model.rebuilt());
-        history.met.into_iter().for_each(|(what, times)| *met.entry(what).or_default() += times);
-    }
-    println!("{met:?}");
-    let missed: Vec<_> = what.iter().filter(|what| !met.contains_key(**what)).collect();
-    assert!(only.is_some() || missed.is_empty(), "{missed:?} never happened: {met:?}");
+        history.met
+    });
 }
 
 const EVERYTHING: &[&str] = &[
