@@ -24,6 +24,7 @@ mod volume;
 mod watch;
 
 pub use buffer::{AlignedBuf, BLOCK_BYTES, BufPool, ReadBuf, ReadRoom, SharedBuf};
+pub use carry::list_directory;
 pub use descriptors::raise_descriptor_limit;
 pub use error::DiskError;
 pub use files::{Files, FilesSettings};

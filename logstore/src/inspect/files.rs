@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use felix_runtime::file::{DiskPath, Entry, EntryKind, VolumeId};
+use felix_runtime::file::{DiskPath, Entry, VolumeId, list_directory};
 
 use super::InspectError;
 use crate::commit::PieceHead;
@@ -87,28 +87,10 @@ impl Tree {
 
     /// Lists a directory, sorted by name and without hidden entries. A missing directory is empty.
     pub(crate) fn list(&self, dir: &DiskPath) -> Result<Vec<Entry>, InspectError> {
-        let failed = self.io(dir);
-        let entries = match fs::read_dir(self.full(dir)) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(failed(error)),
-        };
-        let mut found = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(&failed)?;
-            let kind = entry.file_type().map_err(&failed)?;
-            let kind = match (kind.is_file(), kind.is_dir()) {
-                (true, _) => EntryKind::File,
-                (_, true) => EntryKind::Directory,
-                _ => EntryKind::Other,
-            };
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if !name.starts_with('.') {
-                found.push(Entry { name, kind });
-            }
+        match list_directory(&self.full(dir)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            listed => listed.map_err(self.io(dir)),
         }
-        found.sort();
-        Ok(found)
     }
 
     /// Opens a file and returns it with its length.

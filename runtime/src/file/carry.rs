@@ -107,7 +107,9 @@ pub(super) fn by_name(root: &Path, op: Op) -> Option<Job> {
         }
         Op::List { dir } => {
             let dir = below(&dir);
-            Box::new(move || list(&dir).map(JobOutput::Listed).map_err(|error| DiskError::from_io(&error)))
+            Box::new(move || {
+                list_directory(&dir).map(JobOutput::Listed).map_err(|error| DiskError::from_io(&error))
+            })
         }
         Op::Map { path, bytes_max } => {
             let path = below(&path);
@@ -153,7 +155,11 @@ pub(super) fn open(path: &Path, flags: OpenFlags) -> Result<(File, u64), DiskErr
     Ok((open_direct(&file, flags)?, len))
 }
 
-fn list(dir: &Path) -> io::Result<Vec<Entry>> {
+/// Lists a directory, sorted by name and without hidden entries. It blocks.
+///
+/// # Errors
+/// The directory cannot be read.
+pub fn list_directory(dir: &Path) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
