@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use felix_control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use felix_sdk_client::{Cache, Condition, Conditional, ErrorCode};
@@ -139,21 +140,16 @@ pub struct PutArgs {
     output: OutputArgs,
 }
 
+/// A key of a cache or of a stream's state, in JSON.
 #[derive(Serialize)]
-struct Value<'a> {
-    key: &'a str,
+pub(super) struct Value<'a> {
+    pub key: &'a str,
     #[serde(flatten)]
-    value: Shown<'a>,
+    pub value: Shown<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
-}
-
-#[derive(Serialize)]
-struct Written<'a> {
-    key: &'a str,
-    /// The value's current version, if the broker reported it.
+    pub version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
+    pub as_of: Option<u64>,
 }
 
 impl Verb {
@@ -168,7 +164,7 @@ impl Verb {
                     Format::Table => write_value(&entry.value),
                     Format::Json => {
                         let value = Shown::of(Some(&entry.value));
-                        context.format.one(&Value { key: &key, value, version: entry.version })
+                        context.format.one(&Value { key: &key, value, version: entry.version, as_of: None })
                     }
                 }
             }
@@ -277,7 +273,7 @@ impl PutArgs {
             }
             Some(condition) => applied(cache.put_if(&key, value, self.ttl, condition).await?),
         })?;
-        written(context, &key, version)
+        written(context, &key, None, version)
     }
 }
 
@@ -292,23 +288,18 @@ fn delete(context: &Context, cache: &str, key: &str, if_version: Option<u64>) ->
         }
         Some(version) => applied(cache.delete_if(key, version).await?).map(|_| None),
     })?;
+    written(context, key, removed.as_ref(), None)
+}
+
+/// Reports a write in JSON, with the value that it removed or the version that it created.
+fn written(context: &Context, key: &str, removed: Option<&Bytes>, version: Option<u64>) -> Outcome {
     match context.format {
         Format::Table => Ok(()),
-        Format::Json => {
-            let value = Shown::of(removed.as_ref());
-            context.format.one(&Value { key, value, version: None })
-        }
+        Format::Json => context.format.one(&Value { key, value: Shown::of(removed), version, as_of: None }),
     }
 }
 
-fn written(context: &Context, key: &str, version: Option<u64>) -> Outcome {
-    match context.format {
-        Format::Table => Ok(()),
-        Format::Json => context.format.one(&Written { key, version }),
-    }
-}
-
-fn no_value(key: &str) -> Failure {
+pub(super) fn no_value(key: &str) -> Failure {
     Failure::new(Kind::NotFound, format!("`{key}` has no value"))
 }
 

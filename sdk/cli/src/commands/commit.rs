@@ -8,7 +8,8 @@ use felix_sdk_tools::output::{Shown, print_line, remark, write_value};
 use felix_wire::id::Offset;
 use serde::Serialize;
 
-use super::{Context, Failure, Format, Kind, Outcome, OutputArgs};
+use super::cache::{Value, no_value};
+use super::{Context, Failure, Format, Outcome, OutputArgs};
 use crate::argument;
 use crate::named::Named;
 
@@ -139,33 +140,18 @@ pub enum StateVerb {
     },
 }
 
-#[derive(Serialize)]
-struct Value<'a> {
-    key: &'a str,
-    #[serde(flatten)]
-    value: Shown<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    as_of: Option<u64>,
-}
-
 impl StateVerb {
     /// # Errors The brokers' error; `NotFound` for a key without a value.
     pub fn run(self, context: &Context) -> Outcome {
         let StateVerb::Get { stream, entity, key, .. } = self;
         let found = with(context, &stream, async |state| Ok(state.get(entity, &key).await?))?;
-        let Some(value) = &found.value else {
-            return Err(Failure::new(Kind::NotFound, format!("`{key}` has no value")));
-        };
+        let value = found.value.as_ref().ok_or_else(|| no_value(&key))?;
+        let [version, as_of] = [found.version, found.as_of].map(|at| at.map(|offset| offset.get()));
         match context.format {
             Format::Table => write_value(value),
-            Format::Json => context.format.one(&Value {
-                key: &key,
-                value: Shown::of(Some(value)),
-                version: found.version.map(|offset| offset.get()),
-                as_of: found.as_of.map(|offset| offset.get()),
-            }),
+            Format::Json => {
+                context.format.one(&Value { key: &key, value: Shown::of(Some(value)), version, as_of })
+            }
         }
     }
 }
