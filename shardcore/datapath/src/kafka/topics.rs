@@ -200,14 +200,8 @@ pub(super) fn delete(request: DeleteTopicsRequest, client: &Client, cx: &mut Cx<
 pub(super) fn alter(request: IncrementalAlterConfigsRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let topic = |resource: AlterConfigsResource| {
         let change = alteration(&resource, client, cx);
-        Topic::of_resource(
-            resource.resource_type,
-            resource.resource_name,
-            change,
-            request.validate_only,
-            client,
-            cx,
-        )
+        let (kind, name) = (resource.resource_type, resource.resource_name);
+        Topic::of_resource(kind, name, change, request.validate_only, client, cx)
     };
     Changes::start(request.resources.into_iter().map(topic).collect(), client, |topics| {
         let result = |topic: Topic| {
@@ -231,14 +225,8 @@ pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx
         });
         let what = TopicChange::Alter { retention: wanted.retention, sets_age: true, sets_size: true };
         let change = applied.map(|()| Change { what, configs: wanted.configs, replaces_configs: true });
-        Topic::of_resource(
-            resource.resource_type,
-            resource.resource_name,
-            change,
-            request.validate_only,
-            client,
-            cx,
-        )
+        let (kind, name) = (resource.resource_type, resource.resource_name);
+        Topic::of_resource(kind, name, change, request.validate_only, client, cx)
     };
     Changes::start(request.resources.into_iter().map(topic).collect(), client, |topics| {
         let result = |topic: Topic| {
