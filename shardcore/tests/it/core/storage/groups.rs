@@ -68,24 +68,8 @@ pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat
     }
 }
 
-/// Sends a request as a core does, retrying while it is returned because the groups log is loading.
 pub(super) fn call(broker: &mut TestBroker, what: GroupWhat) -> Reply {
-    send(broker, 1, what.clone());
-    broker.run(MS * 30);
-    for _ in 0..20 {
-        // The groups log may have to be created first.
-        if broker.outputs.is_empty() {
-            broker.run(MS * 30);
-        }
-    }
-    if matches!(broker.outputs[..], [ShardOutput::RequestReturned { .. }]) {
-        broker.outputs.clear();
-        send(broker, 1, what);
-        broker.run(MS * 30);
-    }
-    let replies = broker.replies();
-    let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
-    reply.clone()
+    broker.call(request("g", None, what))
 }
 
 /// The offset, content and delivery attempt of each record.

@@ -337,6 +337,26 @@ impl TestBroker {
         self.submit(0, ShardInput::Request { token: RequestToken(token), request });
     }
 
+    /// Sends a request as a core does, retrying while it is returned because its log is loading.
+    fn call(&mut self, request: Request) -> Reply {
+        self.request(1, request.clone());
+        self.run(MS * 30);
+        for _ in 0..20 {
+            // The groups log may have to be created first.
+            if self.outputs.is_empty() {
+                self.run(MS * 30);
+            }
+        }
+        if matches!(self.outputs[..], [ShardOutput::RequestReturned { .. }]) {
+            self.outputs.clear();
+            self.request(1, request);
+            self.run(MS * 30);
+        }
+        let replies = self.replies();
+        let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
+        reply.clone()
+    }
+
     /// The replies to requests since the last call, by token. Acks of publishes are dropped.
     fn replies(&mut self) -> Vec<(u64, Reply)> {
         let replies = self.outputs.drain(..).filter_map(|output| match output {

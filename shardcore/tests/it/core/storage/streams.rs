@@ -80,18 +80,8 @@ fn send(broker: &mut TestBroker, token: u64, request: StreamRequest) {
     broker.request(token, Request::Stream(Box::new(request)));
 }
 
-/// Sends a request as a core does, retrying while it is returned because the log is loading.
 pub(super) fn call(broker: &mut TestBroker, what: StreamRequest) -> Reply {
-    send(broker, 1, what.clone());
-    broker.run(MS * 30);
-    if matches!(broker.outputs[..], [ShardOutput::RequestReturned { .. }]) {
-        broker.outputs.clear();
-        send(broker, 1, what);
-        broker.run(MS * 30);
-    }
-    let replies = broker.replies();
-    let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
-    reply.clone()
+    broker.call(Request::Stream(Box::new(what)))
 }
 
 pub(super) fn state(broker: &mut TestBroker, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
