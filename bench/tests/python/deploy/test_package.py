@@ -78,6 +78,7 @@ def test_the_package_has_the_whole_manual_without_dead_links(package, scratch):
     assert dead_links(pages) == []
 
 
+@pytest.mark.deadline(1200)
 def test_the_package_passes_lintian(package):
     need("lintian")
     # The spelling check reads every string of the binaries, and reports nothing that counts as an error.
