@@ -1,5 +1,3 @@
-use std::collections::BTreeMap;
-
 use felix_logstore::holes::Holes;
 use felix_runtime::sim::SimRng;
 

@@ -314,7 +314,7 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
 
 #[test]
 fn a_response_that_does_not_come_is_overdue_at_its_deadline() {
-    let mut rig = Rig::in_flight(&["a"]);
+    let rig = Rig::in_flight(&["a"]);
     let due = rig.queue.next_timeout().unwrap();
     assert_eq!(due, rig.now + Duration::from_secs(30));
     assert!(!rig.queue.is_overdue(due - Duration::from_nanos(1)));
