@@ -311,7 +311,7 @@ def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
     released = json.loads((COMPAT / LAST / "write.json").read_text())
     with Cluster(tmp_path, catalog="raft", **UNSTARTED) as cluster:
         start(cluster)
-        monkeypatch.setattr("support.cluster.program", lambda name: f"{RELEASED}/{name}")
+        monkeypatch.setattr(Cluster, "program", lambda _, name: f"{RELEASED}/{name}")
         found = play(cluster, LAST, "write")
     broken = unexpected("write", differences({line: released[line] for line in found}, found))
     assert not broken, "\n".join(broken)

@@ -192,7 +192,7 @@ def use_packed_stream(cluster, number):
 
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path, monkeypatch):
-    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    monkeypatch.setattr(Cluster, "program", lambda _, name: str(pathlib.Path(RELEASED) / name))
     # Health compares the instances, and the others have this default.
     flags = ["--token-requests-per-second=20"]
     with Cluster(tmp_path, catalog="raft", instances=3, brokers=3, kafka=True, store=True, ctrl_flags=flags) as cluster:
@@ -240,7 +240,7 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
 
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_many_clients_of_both_builds_keep_every_key_in_order_through_an_upgrade(first, tmp_path, monkeypatch):
-    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    monkeypatch.setattr(Cluster, "program", lambda _, name: str(pathlib.Path(RELEASED) / name))
     with Cluster(tmp_path, brokers=3, cores="0-1", kafka=True, store=True) as cluster:
         replicated = ["--durable", "--replication-factor=3", "--consistency=quorum"]
         cluster.run("stream", "create", "orders", "--shards=48", *replicated)
@@ -273,7 +273,7 @@ def test_many_clients_of_both_builds_keep_every_key_in_order_through_an_upgrade(
 
 
 def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
-    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    monkeypatch.setattr(Cluster, "program", lambda _, name: str(pathlib.Path(RELEASED) / name))
     with Cluster(tmp_path) as cluster:
         cluster.run("stream", "create", "orders", "--durable", "--shards=3")
         cluster.run("stream", "create", "payments", "--durable")

@@ -16,7 +16,7 @@ from support import processes
 from support.deployment import WAIT_S, Deployment
 from support.needs import need_namespaces
 from support.ports import free_block
-from support.processes import QUICK_GROUPS, Server, program, start
+from support.processes import QUICK_GROUPS, Server, start
 from support.waiting import until
 
 NAMES = ["broker-1", "broker-2", "broker-3"]
@@ -94,7 +94,7 @@ class Cluster(Deployment):
 
     def server(self, binary, name, *flags):
         """A server that has not started yet."""
-        arguments = [program(binary), "--shutdown-predrain-ms=0", *flags]
+        arguments = [self.program(binary), "--shutdown-predrain-ms=0", *flags]
         self.servers.append(Server(self.directory, name, arguments, QUICK_GROUPS | self.server_env))
         return self.servers[-1]
 
@@ -164,7 +164,7 @@ class Cluster(Deployment):
     def offline(self, *arguments):
         """Runs a felix-ctrl command to its end."""
         pipes = dict.fromkeys(["stdout", "stderr"], subprocess.PIPE)
-        process = start([program("felix-ctrl"), *arguments], os.devnull, text=True, **pipes)
+        process = start([self.program("felix-ctrl"), *arguments], os.devnull, text=True, **pipes)
         output = process.communicate(timeout=WAIT_S)
         return subprocess.CompletedProcess(arguments, process.returncode, *output)
 

@@ -16,6 +16,9 @@ WAIT_S = 60
 class Deployment(contextlib.AbstractContextManager, Clients):
     """The base of `Cluster`, `BareCluster` and `Dev`."""
 
+    # The upgrade tests replace it, to run the binaries of a release.
+    program = staticmethod(program)
+
     def __init__(self, directory):
         self.directory, self._commands = directory, []
 
@@ -39,7 +42,7 @@ class Deployment(contextlib.AbstractContextManager, Clients):
 
         `command` is split at white space, and each of the `arguments` stays whole.
         """
-        words = [program("felix"), *command.split(), *map(str, arguments)]
+        words = [self.program("felix"), *command.split(), *map(str, arguments)]
         pipes = {"stdin": subprocess.PIPE, "stdout": stdout, "stderr": subprocess.PIPE}
         process = start(words, os.devnull, env=self.client_env() | dict(env), cwd=self.directory, text=True, **pipes)
         self._commands.append(process)
