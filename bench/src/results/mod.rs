@@ -162,7 +162,7 @@ pub struct Trial {
     pub usage: Usage,
     #[serde(default)]
     pub counts: Counts,
-    /// The stream's setting. In saved results, it is none if the baseline brokers could not store compressed batches.
+    /// The stream's compression. An older saved result has no codec here if its baseline ran uncompressed.
     #[serde(default)]
     pub compression: Compression,
 }
