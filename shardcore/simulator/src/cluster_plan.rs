@@ -40,7 +40,7 @@ pub enum ClusterFault {
     Reconnect,
     /// The control plane makes it the leader of about half of the shards, for no reason.
     Appoint,
-    /// Its assignments name no replica until it reconnects, as if the control plane had lost them.
+    /// Its assignments name no replica until it reconnects or restarts, as if the control plane had lost them.
     Unassign,
     /// For about half of the shards that it follows: it starts over with new files, loses its vote, or is handed the lead.
     Rebuild,

@@ -84,7 +84,8 @@ impl Group {
         }
     }
 
-    /// Notes that a holder has claims that last for `visibility`.
+    /// Notes that a holder has claims that last for `visibility`. Beyond `POLLS_MAX` holders, it is not logged, so its
+    /// claims end with this leader, like those of a plain poll.
     pub(super) fn register(&mut self, holder: HolderId, visibility: Duration, now: Tick, extent: Extent) {
         if !self.durable.holders().contains_key(&holder) {
             if self.holders.seen.len() >= POLLS_MAX {
