@@ -89,11 +89,18 @@ async fn register(
 ) -> JsonResult<RegisterAnswer> {
     let document = document.raw().await?;
     // serde names neither the bad nor the unknown fields of a flattened struct, so each part is parsed on its own.
-    document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention", "process"])?;
+    document.parse::<NodeSpec>(&[
+        "node_id",
+        "features",
+        "identity",
+        "default_retention",
+        "process",
+        "rejoining",
+    ])?;
     document.parse::<RegisterNode>(&[])?;
     let body: Registration = document.parse(&[])?;
     caller.require_node(&body.node.node_id)?;
-    let wall = clock::wall_millis();
+    let (wall, rejoining) = (clock::wall_millis(), body.rejoining);
     let sharing = Arc::clone(&plane);
     let written = caller.author.write(&plane, move |tx| {
         let waited = Duration::from_millis(body.identity.as_ref().map_or(0, |identity| identity.waited_ms));
@@ -108,7 +115,9 @@ async fn register(
         Ok::<_, RegistryError>(node)
     });
     let node = written.await?;
-    plane.forget_reports(&node.node_id);
+    if !rejoining {
+        plane.forget_reports(&node.node_id);
+    }
     plane.relay.restarted(&node.node_id);
     plane.metrics.node_registrations.inc();
     plane.wake_placement();

@@ -154,6 +154,19 @@ async fn deleting_a_namespace_or_tenant_leaves_exact_tombstones() {
 }
 
 #[tokio::test]
+async fn a_report_lasts_until_another_process_registers() {
+    let api = TestApi::new().await;
+    api.register("b", 1).await;
+    let entry = json!({"tenant_id": "lost", "namespace": "n", "cache": "c", "shards": 1, "incarnation": 7});
+    report(&api, "b", &entry, &[0]).await;
+    for (rejoining, count) in [(true, 1), (false, 0)] {
+        let body = json!({"node_id": "b", "advertise_addr": "127.0.0.1:1", "rejoining": rejoining});
+        assert_eq!(api.register_as(body).await.status, 200);
+        assert_eq!(api.get("/v1/cluster/orphans").await.json()["items"].as_array().unwrap().len(), count);
+    }
+}
+
+#[tokio::test]
 async fn adoption_assigns_each_shard_to_the_broker_that_holds_it() {
     let api = TestApi::new().await;
     api.register("a", 1).await;

@@ -296,6 +296,7 @@ impl Agent {
                         identity: Some(self.succession.attach(identity, now)),
                         default_retention,
                         process: Some(self.process),
+                        rejoining: self.phase == Phase::Joined,
                     };
                     self.calls.spawn(async move { Done::Registration(api.register(&body).await) });
                 }

@@ -22,6 +22,9 @@ pub struct Registration {
     pub default_retention: Option<Retention>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<NodeProcess>,
+    /// This process has registered before, so what it has reported since then still holds.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub rejoining: bool,
 }
 
 /// The process and the storage behind a node id.
