@@ -99,6 +99,8 @@ pub struct Model {
     readers: Vec<Reader>,
     /// By shard and generation: what lies at each offset.
     log: BTreeMap<(ShardKey, u64), BTreeMap<u64, Seen>>,
+    /// The offsets that the broker reported as having no record, with their shard and incarnation.
+    holes: Vec<((ShardKey, u64), Range<u64>)>,
     /// For durable streams: the records that any subscription received, and when first.
     given: BTreeMap<(ShardKey, RecordId), Tick>,
     durable: bool,
@@ -278,6 +280,7 @@ impl Model {
         }
         let Some(Position { incarnation, offset, skipped }) = position else { return Ok(()) };
         self.skipped += skipped;
+        self.holes.extend((skipped > 0).then(|| ((shard, incarnation), offset - skipped..offset)));
         if let Some(kept) = &mut held.kept {
             kept.records.insert(offset, record);
         }
@@ -356,22 +359,19 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that no filter left out a matching record which another subscription received.
+    /// Checks that no filter left out a matching record which another subscription received, unless the log has lost it.
     ///
     /// # Errors
     /// The first such record.
     pub(crate) fn check_filters(&self) -> Result<(), String> {
         for (reader, held) in self.readers() {
             for (incarnation, offsets) in &held.passed {
-                let mut seen = self
-                    .log
-                    .get(&(held.shard, *incarnation))
-                    .into_iter()
-                    .flat_map(|log| log.range(offsets.clone()));
-                if let Some((offset, _)) = seen.find(|(_, seen)| self.is_wanted(reader, seen.record)) {
-                    return Err(format!(
-                        "the filter of reader {reader} left out the match at offset {offset}"
-                    ));
+                let log = (held.shard, *incarnation);
+                let is_gone = |at| self.holes.iter().any(|(of, hole)| *of == log && hole.contains(at));
+                let mut seen = self.log.get(&log).into_iter().flat_map(|log| log.range(offsets.clone()));
+                let missed = seen.find(|(at, seen)| self.is_wanted(reader, seen.record) && !is_gone(*at));
+                if let Some((at, _)) = missed {
+                    return Err(format!("the filter of reader {reader} left out the match at offset {at}"));
                 }
             }
         }
