@@ -13,7 +13,7 @@ use felix_wire::client::{
     AckCode, AckMode, AckOutcome, AckRequest, Message, ProducerInit, PublishAck, PublishBatch, PublishHead,
     PublishIdempotent, PublishWidth, Records, RefusalReason, bundle,
 };
-use felix_wire::error_code::{ErrorCode, RetryClass};
+use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
 use felix_wire::id::{ProducerId, RequestId, Sequence, ShardIndex};
@@ -330,7 +330,7 @@ impl Publisher {
                 self.receive((request_id.0, Outcome::Ok(offset.map(|offset| offset.0)), false))?;
             }
         } else {
-            self.receive(read_reply(frame)?)?;
+            self.receive(read_reply(frame, around.excuses.damage)?)?;
         }
         let mut waiting = Vec::new();
         while let Some(&due) = self.in_flight.get(waiting.len()).filter(|_| !self.early.is_empty()) {
@@ -709,7 +709,12 @@ enum Outcome {
     Number(RefusalReason<'static>),
 }
 
-fn read_reply(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
+/// Decodes a reply. If `damage` was injected, a shard that waits for a repair counts as unavailable.
+fn read_reply(frame: &Frame, damage: bool) -> Result<(u64, Outcome, bool), String> {
+    let refused = |code, retry, detail: Option<ErrorDetail>| {
+        let waits = damage && detail.is_some_and(|detail| detail.reason.as_deref() == Some("repair_pending"));
+        Outcome::Refused(if waits { ErrorCode::ShardUnavailable } else { code }, retry)
+    };
     if Flags(frame.flags).contains(Flags::PUBLISH_ACK) {
         let ack = PublishAck::decode(frame.flags, &frame.payload).map_err(|error| error.to_string())?;
         let outcome = match ack.outcome {
@@ -719,7 +724,7 @@ fn read_reply(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
             {
                 Outcome::ShardsAdded
             }
-            AckOutcome::Error { code: Some(code), .. } => Outcome::Refused(code.code, code.retry),
+            AckOutcome::Error { code: Some(code), .. } => refused(code.code, code.retry, code.detail),
             AckOutcome::Error { code: None, .. } => return Err("a refusal without a code".to_owned()),
         };
         return Ok((ack.request_id.0, outcome, false));
@@ -727,7 +732,7 @@ fn read_reply(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
     match Message::decode(&frame.payload).map_err(|error| error.to_string())? {
         Message::PublishOk(m) => Ok((m.request_id.0, Outcome::Ok(m.offset.map(|o| o.0)), true)),
         Message::PublishError(m) => match (m.code, m.retry) {
-            (Some(code), Some(retry)) => Ok((m.request_id.0, Outcome::Refused(code, retry), true)),
+            (Some(code), Some(retry)) => Ok((m.request_id.0, refused(code, retry, m.detail), true)),
             _ => Err("a refusal without a code".to_owned()),
         },
         Message::PublishRefused(m) => {

@@ -162,6 +162,8 @@ pub enum NotWritten {
     TooLarge,
     /// The producer state cannot be read from the log.
     Unreadable,
+    /// The log is damaged where the producer state lies, and no other replica has supplied that part yet.
+    Repairing,
     /// Offsets below this one are damaged, and batches of the producer may be among them.
     Damaged { next: Offset },
     /// The sequence number does not match the producer's state.

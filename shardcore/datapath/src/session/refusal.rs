@@ -246,6 +246,7 @@ impl Refusal {
                 (ErrorCode::Storage, "the shard's log is read-only after a failed write; restart the broker")
             }
             NotWritten::Unreadable => (ErrorCode::Storage, "cannot read producer state from the log"),
+            NotWritten::Repairing => return Refusal::repairing(),
             NotWritten::Damaged { next } => return Refusal::damaged_numbers(next),
             NotWritten::Number(why) => {
                 let mut refusal = Refusal::invalid("the sequence number does not match the producer's state");

@@ -198,6 +198,7 @@ impl Producers {
             Status::Ready => None,
             Status::Loading => Some(Decision::Wait),
             // Only the writes that need the producers are refused; other publishes continue.
+            Status::Unavailable(PageLoss::Repairing) => Some(Decision::Refused(NotWritten::Repairing)),
             Status::Unavailable(_) => Some(Decision::Refused(NotWritten::Unreadable)),
             Status::Unloaded => {
                 self.ids = IdWindow::starting_at(readable.start);
