@@ -128,7 +128,9 @@ class Load(contextlib.ExitStack):
             seen = set(self.read("received")) & set(self.read("handled"))
             return all(seen.intersection(self.sent[name][count:]) for name, count in before.items())
 
-        until("every client makes progress", has_progressed, WAIT_S)
+        # The Python publisher waits for each ack, which can take a second on a busy machine.
+        slowest = self.sent["python"]
+        until("every client makes progress", has_progressed, WAIT_S, lambda: min(len(slowest), before["python"]))
 
     def check(self):
         self.stopping.set()
